@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::space::{Space, Subnet, make_bridge};
-use super::who::by_port;
+use super::who::by_socket;
 use super::{CLIENTS, space};
 use crate::machine::sweep::Tag;
 
@@ -66,13 +66,13 @@ impl Ground {
         self.pids.lock().unwrap_or_else(PoisonError::into_inner).insert(node, pid);
     }
 
-    /// Who is at the other end of a connection.
-    pub fn who(&self, peer: SocketAddr) -> u64 {
+    /// Who is at the other end (`peer`) of a connection that was taken at `here`.
+    pub fn who(&self, peer: SocketAddr, here: SocketAddr) -> u64 {
         if let (Some((subnet, _)), IpAddr::V4(address)) = (&self.spaces, peer.ip()) {
             return subnet.who(address);
         }
         let pids = self.pids.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        by_port(peer.port(), &pids.into_iter().collect::<Vec<_>>())
+        by_socket(peer, here, &pids.into_iter().collect::<Vec<_>>())
     }
 
     /// Binds a node's proxy, and chooses where the node itself is to listen.

@@ -38,7 +38,9 @@ impl Proxy {
     }
 
     async fn serve(self: std::sync::Arc<Self>, near: TcpStream, peer: SocketAddr, seed: u64) {
-        let from = self.ground.who(peer);
+        // No address: the connection is gone already.
+        let Ok(here) = near.local_addr() else { return };
+        let from = self.ground.who(peer, here);
         let ends = Ends { there: self.links.link(from, self.node), back: self.links.link(self.node, from) };
         let mut mood = ends.there.mood();
         let now = mood.borrow_and_update().clone();

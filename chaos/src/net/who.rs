@@ -2,14 +2,20 @@
 //! holds the socket.
 
 use std::fs;
+use std::net::{SocketAddr, SocketAddrV4};
 
 use super::CLIENTS;
 
-/// The node that connected from this port of 127.0.0.1; clients, if none of these processes did.
-pub(crate) fn by_port(port: u16, nodes: &[(u64, u32)]) -> u64 {
-    let Some(inode) = inode(&fs::read_to_string("/proc/net/tcp").unwrap_or_default(), port) else {
-        return CLIENTS;
-    };
+/// How often the kernel's table is read for one socket: a read that goes over several pages can miss a row while others
+/// go away.
+const READS: usize = 3;
+
+/// The node at the far end (`peer`) of a connection that was taken at `here`; clients, if none of these processes holds
+/// it.
+pub(crate) fn by_socket(peer: SocketAddr, here: SocketAddr, nodes: &[(u64, u32)]) -> u64 {
+    let (SocketAddr::V4(peer), SocketAddr::V4(here)) = (peer, here) else { return CLIENTS };
+    let read = || inode(&fs::read_to_string("/proc/net/tcp").unwrap_or_default(), peer, here);
+    let Some(inode) = (0..READS).find_map(|_| read()) else { return CLIENTS };
     let wanted = format!("socket:[{inode}]");
     let holds = |pid: u32| {
         let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
@@ -20,11 +26,13 @@ pub(crate) fn by_port(port: u16, nodes: &[(u64, u32)]) -> u64 {
     nodes.iter().find(|(_, pid)| holds(*pid)).map_or(CLIENTS, |(node, _)| *node)
 }
 
-/// The socket with this local port, in the kernel's table.
-fn inode(table: &str, port: u16) -> Option<u64> {
-    let suffix = format!(":{port:04X}");
+/// The socket with these two ends, in the kernel's table. One end is not enough: a port serves several connections
+/// that go to different places, and those that ended stay in the table for a minute.
+fn inode(table: &str, local: SocketAddrV4, remote: SocketAddrV4) -> Option<u64> {
+    let ends = [local, remote]
+        .map(|end| format!("{:08X}:{:04X}", u32::from_ne_bytes(end.ip().octets()), end.port()));
     let mut rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let row = rows.find(|row| row.get(1).is_some_and(|local| local.ends_with(&suffix)))?;
+    let row = rows.find(|row| row.get(1..3).is_some_and(|found| found == ends.as_slice()))?;
     row.get(9)?.parse().ok().filter(|inode| *inode > 0)
 }
 
@@ -36,10 +44,22 @@ mod tests {
     #[test]
     fn the_holder_of_a_socket_is_found() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let stream = TcpStream::connect(listener.local_addr().expect("bound")).expect("a connection");
-        let port = stream.local_addr().expect("connected").port();
-        assert_eq!(by_port(port, &[(7, std::process::id())]), 7);
-        assert_eq!(by_port(port, &[(7, 1)]), CLIENTS);
-        assert_eq!(by_port(port, &[]), CLIENTS);
+        let here = listener.local_addr().expect("bound");
+        let stream = TcpStream::connect(here).expect("a connection");
+        let peer = stream.local_addr().expect("connected");
+        assert_eq!(by_socket(peer, here, &[(7, std::process::id())]), 7);
+        assert_eq!(by_socket(peer, here, &[(7, 1)]), CLIENTS);
+        assert_eq!(by_socket(peer, here, &[]), CLIENTS);
+    }
+
+    #[test]
+    fn another_connection_from_the_same_port_is_not_taken_for_it() {
+        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
+            0: 0100007F:9C40 0100007F:1F91 06 00000000:00000000 03:00001763 00000000     0        0 0 3 0000000000000000\n\
+            1: 0100007F:9C40 0100007F:1F90 01 00000000:00000000 00:00000000 00000000     0        0 4711 1 0000000000000000\n";
+        let at = |port| SocketAddrV4::new([127, 0, 0, 1].into(), port);
+        assert_eq!(inode(table, at(40_000), at(8080)), Some(4711));
+        assert_eq!(inode(table, at(40_000), at(8081)), None, "it ended");
+        assert_eq!(inode(table, at(40_001), at(8080)), None);
     }
 }

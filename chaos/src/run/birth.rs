@@ -68,12 +68,15 @@ impl Choices {
         };
         let classes: Vec<Class> = options.classes.iter().copied().filter(can).collect();
         let pick = |dice: &mut Dice, from: &[u64]| dice.pick(from).copied().unwrap_or(1).to_string();
+        let value_bytes = dice.pick(&[100, 100, 2000, 4000]).copied().unwrap_or(100);
+        // Slow enough for faults to strike while shards move, and fast enough for a copy to catch up with the load.
+        let slow = (16 * 1024).max(32 * value_bytes);
         let settings = vec![
             ("block_cache_bytes".to_owned(), (8 << 20).to_string()),
             // The load comes to some hundred entries of each group a second, and whoever is away for long shall need a snapshot.
             ("snapshot_log_entries".to_owned(), pick(&mut dice, &[200, 1000, 2000])),
             ("chunk_bytes".to_owned(), pick(&mut dice, &[1024, 16 * 1024, 1 << 20])),
-            ("move_bytes_per_second".to_owned(), pick(&mut dice, &[0, 16 * 1024, 256 * 1024])),
+            ("move_bytes_per_second".to_owned(), pick(&mut dice, &[0, slow, 256 * 1024])),
             ("bulk_bytes_min".to_owned(), pick(&mut dice, &[300, 1 << 20])),
         ];
         let groups = (1..=options.groups + 1).map(|gid| (gid, members(gid, options.nodes))).collect();
@@ -81,7 +84,7 @@ impl Choices {
             shards: u32::try_from(dice.within(4..24)).unwrap_or(8),
             groups,
             settings,
-            value_bytes: dice.pick(&[100, 100, 2000, 4000]).copied().unwrap_or(100),
+            value_bytes,
             spaces,
             filters: spaces && able.can(Need::Packets),
             disks: options.lying || classes.iter().any(|class| class.needs().contains(&Need::Disks)),
