@@ -8,17 +8,22 @@
 //! leadership changed, when work ended, and by a jittered timer. It takes no other input and knows nothing of the domain:
 //! what is to be done stands in the machine's state, so a new leader simply goes on. Work that comes to nothing is
 //! tried again after a growing wait, for as long as the state asks for it.
+//!
+//! Work in many steps, such as a copy, need not wait for each to be applied: a performer may name what follows ([`Performer::next`]), and it
+//! is done while the last outcome is still being recorded.
 
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::env::Environment;
-use flotilla_proto::faults::site;
+use flotilla_proto::faults::{mark, site};
 use flotilla_raft_store::Group;
 use flotilla_types::Machine;
 use flotilla_types::limits::SHARDS_MAX;
-use futures::future::BoxFuture;
+use futures::FutureExt;
+use futures::future::{BoxFuture, ready};
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
@@ -34,6 +39,8 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for a replica that does not lead: it has nothing to do.
 const FOLLOWING_INTERVAL: Duration = Duration::from_secs(10);
+/// So many outcomes of steps that follow each other are being recorded at a time.
+const RECORDING_MAX: usize = 2;
 /// How long an outcome may lie about on a simulation's bad days.
 const SLOW_PROPOSAL_MS: u64 = 1500;
 
@@ -46,6 +53,18 @@ pub struct Failure(pub String);
 pub trait Performer<M: Machine>: Send + Sync + 'static {
     /// Performs one action. Must bound its own time; may be dropped at any await.
     fn perform(&self, action: M::Action) -> BoxFuture<'static, Result<M::Outcome, Failure>>;
+
+    /// Whether both are steps of the same work: then only one is under way.
+    fn is_same_work(&self, one: &M::Action, other: &M::Action) -> bool {
+        one == other
+    }
+
+    /// What the state will call for once this outcome has been recorded, if it is known and may be done right now. It must come to nothing
+    /// if this outcome is not recorded after all, or later than its own.
+    fn next(&self, action: &M::Action, outcome: &M::Outcome) -> Option<M::Action> {
+        let _ = (action, outcome);
+        None
+    }
 
     /// Whether the state may call for the very same work again after it was done, without anything being wrong.
     fn comes_again(&self, action: &M::Action) -> bool {
@@ -77,6 +96,9 @@ pub trait Performer<M: Machine>: Send + Sync + 'static {
     }
 }
 
+/// How a piece of work ended: which step failed, and why.
+type Carried<M> = Result<(), (<M as Machine>::Action, Failure)>;
+
 struct Waiting<A> {
     action: A,
     failures: u32,
@@ -87,7 +109,7 @@ struct Reconciler<M: Machine> {
     group: Group<M>,
     performer: Arc<dyn Performer<M>>,
     env: Environment,
-    running: FuturesUnordered<BoxFuture<'static, (M::Action, Result<(), Failure>)>>,
+    running: FuturesUnordered<BoxFuture<'static, (M::Action, Carried<M>)>>,
     in_flight: Vec<M::Action>,
     waiting: Vec<Waiting<M::Action>>,
 }
@@ -134,7 +156,8 @@ impl<M: Machine> Reconciler<M> {
         let actions = self.group.actions();
         self.waiting.retain(|waiting| actions.contains(&waiting.action));
         for action in actions {
-            let busy = self.in_flight.contains(&action) || self.in_flight.len() >= IN_FLIGHT_MAX;
+            let is_busy = |busy: &M::Action| self.performer.is_same_work(busy, &action);
+            let busy = self.in_flight.len() >= IN_FLIGHT_MAX || self.in_flight.iter().any(is_busy);
             let waits = self.waiting.iter().any(|waiting| waiting.action == action && waiting.until > now);
             if !busy && !waits {
                 self.start(action);
@@ -154,16 +177,20 @@ impl<M: Machine> Reconciler<M> {
         self.in_flight.push(action.clone());
         let (group, performer, env) = (self.group.clone(), self.performer.clone(), self.env.clone());
         self.running.push(Box::pin(async move {
-            let result = carry_out(&group, &*performer, &action, &env).await;
+            let result = carry_out(&group, &*performer, action.clone(), &env).await;
             (action, result)
         }));
     }
 
-    fn ended(&mut self, action: M::Action, result: Result<(), Failure>) {
+    fn ended(&mut self, action: M::Action, result: Carried<M>) {
         self.in_flight.retain(|busy| *busy != action);
+        let (action, failure) = match result {
+            Ok(()) => (action, None),
+            Err((step, failure)) => (step, Some(failure)),
+        };
         let position = self.waiting.iter().position(|waiting| waiting.action == action);
         let before = position.map(|position| self.waiting.swap_remove(position));
-        let Err(failure) = result else { return };
+        let Some(failure) = failure else { return };
         let failures = before.map_or(0, |waiting| waiting.failures).saturating_add(1);
         debug!(gid = %self.group.id().gid, ?action, failures, %failure, "work came to nothing");
         self.performer.failed(&action, failures, &failure);
@@ -175,10 +202,56 @@ impl<M: Machine> Reconciler<M> {
 async fn carry_out<M: Machine>(
     group: &Group<M>,
     performer: &dyn Performer<M>,
+    action: M::Action,
+    env: &Environment,
+) -> Carried<M> {
+    let mut recording: VecDeque<BoxFuture<'_, Carried<M>>> = VecDeque::new();
+    let mut next = Some(action);
+    while let Some(step) = next {
+        let performed = performer.perform(step.clone()).await;
+        next = performed.as_ref().ok().and_then(|outcome| performer.next(&step, outcome));
+        let (action, is_ahead) = (step.clone(), !recording.is_empty());
+        let mut recorded: BoxFuture<'_, Carried<M>> = Box::pin(async move {
+            let result = match performed {
+                Ok(outcome) => record(group, performer, &action, outcome, env).await,
+                Err(failure) => Err(failure),
+            };
+            if is_ahead && result.is_ok() {
+                env.faults.seen(mark::STEP_AHEAD);
+            }
+            result.map_err(|failure| (action, failure))
+        });
+        // Begun now, it is in the queue before what follows.
+        if let Some(result) = recorded.as_mut().now_or_never() {
+            next = next.filter(|_| result.is_ok());
+            recorded = Box::pin(ready(result));
+        }
+        recording.push_back(recorded);
+        let most = if next.is_some() { RECORDING_MAX - 1 } else { 0 };
+        while recording.len() > most
+            && let Some(recorded) = recording.pop_front()
+        {
+            recorded.await?;
+        }
+        // All steps before this one are applied. What was proposed by an earlier leader, or given up, may have been applied as well: then
+        // the state went another way, and what would follow here would come to nothing.
+        if let Some(next) = &next {
+            let wanted = group.actions();
+            if !wanted.contains(&step) && !wanted.contains(next) {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn record<M: Machine>(
+    group: &Group<M>,
+    performer: &dyn Performer<M>,
     action: &M::Action,
+    outcome: M::Outcome,
     env: &Environment,
 ) -> Result<(), Failure> {
-    let outcome = performer.perform(action.clone()).await?;
     let mark = performer.mark(action, &outcome);
     let command = group.machine().resolve(action, outcome);
     let command = command.ok_or_else(|| Failure("not yet".to_owned()))?;
@@ -187,7 +260,7 @@ async fn carry_out<M: Machine>(
     }
     let again = env.faults.fires(site::DOUBLE_PROPOSAL).then(|| command.clone());
     let mut proposal = pin!(group.propose_rows(command));
-    let recorded = match futures::FutureExt::now_or_never(proposal.as_mut()) {
+    let recorded = match proposal.as_mut().now_or_never() {
         Some(recorded) => recorded,
         // It has its place in the queue.
         None => {
@@ -208,3 +281,6 @@ async fn carry_out<M: Machine>(
     performer.recorded(action);
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

@@ -32,6 +32,8 @@ pub mod site {
         ALL;
         /// A piece of a moving shard is asked for with a few bytes as its bound: one row a piece.
         TINY_TRANSFER_CHUNK = "tiny_transfer_chunk";
+        /// A move takes no notice of clients: the next piece of the base copy follows while the last one is being recorded.
+        HASTY_MOVE = "hasty_move";
         /// A log entry takes one proposal only.
         TINY_ENTRY = "tiny_entry";
         /// A read of the log for a follower returns one entry.
@@ -92,6 +94,8 @@ pub mod mark {
         REPLICA_REPLACED = "replica_replaced";
         /// A group's leader recorded a new configuration.
         MOVE_ADOPTED = "move_adopted";
+        /// A step of some work, such as a piece of a copy, was proposed while the one before it was being recorded.
+        STEP_AHEAD = "step_ahead";
         /// The first piece of a moving shard was recorded at the new owner.
         MOVE_FIRST_CHUNK = "move_first_chunk";
         /// A further piece of the base copy was recorded.

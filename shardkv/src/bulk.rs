@@ -13,6 +13,7 @@ use crate::api::restore::RestoreRows;
 use crate::api::{BulkRows, Chunk, Command, Expiring, Row, TransferPhase};
 use crate::kv::ShardKv;
 use crate::rows::{Home, Table};
+use crate::state::Phase;
 use crate::transfer::size;
 use crate::values::DataRow;
 
@@ -43,7 +44,11 @@ impl ShardKv {
         if chunk.last.is_some() || !is_base || size_of(&chunk.rows) < bytes_min {
             return None;
         }
-        self.pulling_at(shard, config, chunk.cursor.as_ref())?;
+        // The piece before it may still be on its way.
+        let state = self.shards.get(shard).filter(|state| state.acquired == config.get())?;
+        if !matches!(state.phase, Some(Phase::Pulling(_))) {
+            return None;
+        }
         let new = crate::install::all_new(chunk, self.options.shards)?;
         let (bulk, rows) = gather(Home { shard, acquired: config }, new)?;
         let parted = Chunk {
@@ -62,13 +67,24 @@ impl ShardKv {
     fn part_piece(&self, piece: &RestoreRows, bytes_min: usize) -> Option<(Kind, Vec<StoredRow>)> {
         let shard = ShardId(piece.shard);
         let state = self.shards.get(shard).filter(|state| state.serves() && self.is_restoring())?;
-        let piece = piece.clone().unpack()?;
         if size_of(&piece.rows) < bytes_min {
             return None;
         }
-        let new = crate::restore::all_new(&piece, self.options.shards)?;
+        let new = crate::restore::all_new(piece, self.options.shards)?;
         let (bulk, rows) = gather(state.home(shard), new)?;
-        Some((Kind::RestoreRows(RestoreRows { rows: Vec::new(), bulk: Some(bulk), ..piece }), rows))
+        let parted = RestoreRows {
+            restore: piece.restore,
+            shard: piece.shard,
+            file: piece.file,
+            piece: piece.piece,
+            last: piece.last,
+            rows: Vec::new(),
+            counter: piece.counter,
+            time_ms: piece.time_ms,
+            floor_ms: piece.floor_ms,
+            bulk: Some(bulk),
+        };
+        Some((Kind::RestoreRows(parted), rows))
     }
 }
 

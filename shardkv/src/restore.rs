@@ -144,14 +144,9 @@ impl ShardKv {
             let message = format!("piece {} of file {}: {taken} comes first", piece.piece, piece.file);
             return Ok(Reply::refused(Code::NotReady, message));
         }
-        let (file, number) = (piece.file, piece.piece);
-        let Some(piece) = piece.unpack() else {
-            let message = format!("piece {number} of file {file}: its rows cannot be unpacked");
-            return Ok(Reply::refused(Code::Invalid, message));
-        };
         if piece.bulk.as_ref().is_some_and(|bulk| bulk.acquired != self.state(shard).acquired) {
-            let message =
-                format!("shard {shard} has begun anew since piece {number} of file {file} was sent");
+            let RestoreRows { file, piece, .. } = piece;
+            let message = format!("shard {shard} has begun anew since piece {piece} of file {file} was sent");
             return Ok(Reply::refused(Code::NotReady, message));
         }
         let checked: Result<Vec<_>, _> =
@@ -256,7 +251,7 @@ impl ShardKv {
     }
 }
 
-/// The rows of an unpacked piece, if they are sound and none is of a session.
+/// The rows of a piece, if they are sound and none is of a session.
 pub(crate) fn all_new(piece: &RestoreRows, shards: u32) -> Option<Vec<NewRow>> {
     let new = |row| match check(row, ShardId(piece.shard), shards) {
         Ok(Piece::Data(key, row, stored)) => Some((key, row, stored)),

@@ -151,8 +151,7 @@ fn kind() -> BoxedStrategy<Kind> {
         }),
         2 => ((small(), small(), small(), number()), any::<bool>(), prop::collection::vec(row(), 0..5), number(), number()).prop_map(
             |((restore, shard, file, piece), last, rows, counter, time_ms)| Kind::RestoreRows(RestoreRows {
-                restore: restore.into(), shard, file, piece, last, rows, counter, time_ms, floor_ms: time_ms,
-                packed: if last { "no frame".into() } else { bytes::Bytes::new() }, bulk: None,
+                restore: restore.into(), shard, file, piece, last, rows, counter, time_ms, floor_ms: time_ms, bulk: None,
             })),
         1 => (small(), small()).prop_map(|(freeze, beat)|
             Kind::LapseFreeze(LapseFreeze { freeze: freeze.into(), beat: beat.into() })),

@@ -99,10 +99,7 @@ fn restore(old: &World, new: &mut World) {
         for piece in next {
             let gid = new.configs[1].owner(ShardId(piece.shard));
             let group = new.group(gid).expect("the owner exists");
-            // As it is and packed, in either order: the second changes nothing.
-            let mut both = [piece.clone(), piece.clone().pack()];
-            both.rotate_left(usize::from(piece.piece % 2 == 1));
-            for piece in both {
+            for _ in 0..2 {
                 assert_eq!(group.commit(Kind::RestoreRows(piece.clone())).code(), Code::Ok, "{piece:?}");
             }
             assert!(

@@ -29,7 +29,7 @@ const QUICK: Duration = Duration::from_millis(250);
 const GROWTH: usize = 4;
 /// The longest rest after one piece: a move must go on, however slow everything is.
 const REST_MAX: Duration = Duration::from_millis(20);
-/// How long a slot is kept for the next piece, which follows as soon as the last one is committed. After that others may have it:
+/// How long a slot is kept for the next piece, which follows when the last one is committed at the latest. After that others may have it:
 /// nobody may lead the move here any more.
 const KEEP: Duration = Duration::from_secs(1);
 /// Whoever waits for the speed limit looks at it again after so long.

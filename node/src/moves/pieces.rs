@@ -7,6 +7,9 @@ use flotilla_types::ShardId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+/// A shard that has asked for no piece for so long waits for something, or its move is led elsewhere.
+const RECENT: Duration = Duration::from_secs(1);
+
 /// The last pieces of the shards on their way into one group.
 #[derive(Default)]
 pub struct Pieces(Mutex<BTreeMap<ShardId, Piece>>);
@@ -16,8 +19,8 @@ struct Piece {
     /// How large it was to be.
     bytes: usize,
     began: Instant,
-    /// None: not committed yet.
-    took: Option<Duration>,
+    /// How large the last committed one was to be, and how long it took; none: a later one failed.
+    done: Option<(usize, Duration)>,
     /// How far the old owner's replica had applied its log.
     applied: u64,
     /// How many operations had arrived on this node. Each shard compares for itself: what one has seen is news to another.
@@ -38,14 +41,14 @@ impl Piece {
 
 impl Pieces {
     /// The next piece is wanted; so many operations have arrived on this node by now. Gives whether clients are at work, how large the last
-    /// piece was to be, and how long it took.
+    /// committed piece was to be, and how long it took.
     pub fn look(&self, shard: ShardId, ops: u64) -> (bool, Option<(usize, Duration)>) {
         let mut pieces = self.0.lock();
         let last = pieces.get(&shard).copied();
         let piece = Piece {
             bytes: 0,
             began: Instant::now(),
-            took: None,
+            done: last.and_then(|last| last.done),
             applied: last.map_or(0, |last| last.applied),
             ops,
             busy_here: last.is_none_or(|last| last.ops != ops),
@@ -53,7 +56,7 @@ impl Pieces {
             last: false,
         };
         pieces.insert(shard, piece);
-        (piece.busy(), last.and_then(|last| last.took.map(|took| (last.bytes, took))))
+        (piece.busy(), piece.done)
     }
 
     /// It is asked for now, so large: the rest before it does not count.
@@ -83,16 +86,30 @@ impl Pieces {
         self.0.lock().get(&shard).is_some_and(|piece| piece.last)
     }
 
-    /// It is committed.
+    /// A piece is committed: this one, or the one before it, which is much the same.
     pub fn committed(&self, shard: ShardId) {
         if let Some(piece) = self.0.lock().get_mut(&shard) {
-            piece.took = Some(piece.began.elapsed());
+            piece.done = Some((piece.bytes, piece.began.elapsed()));
+        }
+    }
+
+    /// A piece came to nothing.
+    pub fn failed(&self, shard: ShardId) {
+        if let Some(piece) = self.0.lock().get_mut(&shard) {
+            piece.done = None;
         }
     }
 
     /// Whether clients are at work, here or at the old owner. Unknown counts as yes.
     pub fn busy(&self, shard: ShardId) -> bool {
         self.0.lock().get(&shard).is_none_or(Piece::busy)
+    }
+
+    /// Whether no other shard has been copied into the group lately.
+    pub fn is_alone(&self, shard: ShardId) -> bool {
+        let pieces = self.0.lock();
+        let mut others = pieces.iter().filter(|(other, _)| **other != shard);
+        !others.any(|(_, piece)| piece.began.elapsed() < RECENT)
     }
 
     /// The move is over.
@@ -117,12 +134,22 @@ mod tests {
         assert!(!pieces.busy(one), "nothing to compare with");
         pieces.answered(one, 101);
         assert!(pieces.busy(one) && !pieces.busy(other), "at one's old owner");
+        assert!(!pieces.is_alone(one));
+        tokio::time::advance(RECENT).await;
+        assert!(pieces.is_alone(one));
         assert_eq!(look(8), [true, false]);
         tokio::time::advance(Duration::from_millis(9)).await;
         pieces.begin(one, 700);
         tokio::time::advance(Duration::from_millis(5)).await;
         pieces.committed(one);
-        assert_eq!(pieces.look(one, 8).1, Some((700, Duration::from_millis(5))));
+        let done = Some((700, Duration::from_millis(5)));
+        assert_eq!(
+            [pieces.look(one, 8).1, pieces.look(one, 8).1],
+            [done; 2],
+            "also while the next one is under way"
+        );
+        pieces.failed(one);
+        assert_eq!(pieces.look(one, 8).1, None);
         pieces.end(one);
         assert_eq!(pieces.look(one, 8), (true, None));
     }

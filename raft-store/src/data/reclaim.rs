@@ -1,6 +1,7 @@
 //! Giving back the space of deleted ranges. RocksDB does it when a compaction comes by, and on an idle node none comes: so one is
 //! asked for. And making one file of many small ones: tables that come in bulk go to the last level, where nothing would ever merge them,
-//! and each costs an open file and a link in every snapshot.
+//! and each costs an open file and a link in every snapshot. That waits until no more of them arrive: merging writes each of them again,
+//! and whoever sends them would wait for the disk.
 //!
 //! A compaction keeps what an open snapshot still sees, and what it removes was deleted durably before (it flushes first): neither
 //! holds for dropping whole files. It runs beside the automatic ones, and waits rather than have a writer wait.
@@ -11,15 +12,20 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, Range};
 
 /// Less than this is not worth a compaction: it waits until there is more.
 const WORTH_BYTES: u64 = 16 * 1024 * 1024;
-/// So many tables are taken over before anybody looks whether there are too many.
+/// Fewer tables than this since the last look are not worth another one.
 const TABLES_BETWEEN_LOOKS: usize = 64;
-/// So many small files side by side are made one.
-const SMALL_FILES: usize = 128;
+/// So many are looked at even if more keep arriving.
+const TABLES_AT_MOST: usize = 1024;
+/// No more tables arrive if none came for so long.
+const QUIET: Duration = Duration::from_secs(1);
+/// So many small files side by side are made one: those of a shard of a gigabyte and a half. Merging costs each replica more than half the processor time
+/// that it spent on taking them.
+const SMALL_FILES: usize = 384;
 /// What counts as small, in bytes. Merged ones have four times as many.
 const SMALL_BYTES: usize = 16 * 1024 * 1024;
 /// How long whoever waits for his turn may overlook that the database is closing.
@@ -33,17 +39,19 @@ pub(crate) struct Reclaimer {
     /// Held by the one database of the node that is at it.
     turn: Arc<Mutex<()>>,
     work: Mutex<Work>,
+    /// Told when there are more ranges, and when the database is closing.
+    changed: Condvar,
     closing: AtomicBool,
-    /// How many tables came since somebody looked.
+    /// How many tables came since somebody looked whether there are too many.
     tables: AtomicUsize,
 }
 
 #[derive(Default)]
 struct Work {
-    ranges: Vec<(Bytes, Bytes)>,
-    /// Ranges that lie in many small files.
-    scattered: Vec<(Bytes, Bytes)>,
-    /// Whether the thread will look at `ranges` again.
+    ranges: Ranges,
+    /// Called when space was given back; known from the first ranges on.
+    freed: Option<Box<dyn Fn() + Send>>,
+    /// Whether the thread will look at `ranges` and for tables again.
     running: bool,
     thread: Option<JoinHandle<()>>,
 }
@@ -51,22 +59,15 @@ struct Work {
 impl Reclaimer {
     pub fn new(db: Arc<DB>, turn: Arc<Mutex<()>>) -> Arc<Self> {
         // The first table after a start makes it look for what was left before.
-        let tables = AtomicUsize::new(TABLES_BETWEEN_LOOKS);
-        Arc::new(Self { db, turn, work: Mutex::default(), closing: AtomicBool::new(false), tables })
+        let tables = AtomicUsize::new(TABLES_BETWEEN_LOOKS - 1);
+        let (work, changed, closing) = (Mutex::default(), Condvar::new(), AtomicBool::new(false));
+        Arc::new(Self { db, turn, work, changed, closing, tables })
     }
 
-    /// A table was taken over. Merges such tables if there are many.
+    /// A table was taken over. Merges such tables if there are many, and no more arrive.
     pub fn took_table(self: &Arc<Self>) {
-        if self.tables.fetch_add(1, Ordering::Relaxed) < TABLES_BETWEEN_LOOKS {
-            return;
-        }
-        self.tables.store(0, Ordering::Relaxed);
-        let files = self.db.live_files().unwrap_or_default();
-        let scattered = scattered(files);
-        if !scattered.is_empty() {
-            let mut work = self.work.lock();
-            work.scattered = scattered;
-            self.start(work, Box::new(|| {}));
+        if (self.tables.fetch_add(1, Ordering::AcqRel) + 1).is_multiple_of(TABLES_BETWEEN_LOOKS) {
+            self.start(self.work.lock());
         }
     }
 
@@ -74,12 +75,14 @@ impl Reclaimer {
     pub fn add(self: &Arc<Self>, ranges: Vec<(Bytes, Bytes)>, freed: Box<dyn Fn() + Send>) {
         let mut work = self.work.lock();
         work.ranges.extend(ranges);
+        work.freed = Some(freed);
         if self.size(&mut work.ranges) >= WORTH_BYTES {
-            self.start(work, freed);
+            self.start(work);
         }
     }
 
-    fn start(self: &Arc<Self>, mut work: MutexGuard<'_, Work>, freed: Box<dyn Fn() + Send>) {
+    fn start(self: &Arc<Self>, mut work: MutexGuard<'_, Work>) {
+        self.changed.notify_all();
         if work.running || self.is_closing() {
             return;
         }
@@ -87,14 +90,14 @@ impl Reclaimer {
             let _ = done.join();
         }
         let reclaimer = self.clone();
-        let run = move || reclaimer.run(&*freed);
+        let run = move || reclaimer.run();
         match std::thread::Builder::new().name("flotilla-space".to_owned()).spawn(run) {
             Ok(thread) => (work.running, work.thread) = (true, Some(thread)),
             Err(error) => tracing::warn!(%error, "no thread to give back space, the next sweep tries again"),
         }
     }
 
-    fn run(&self, freed: &dyn Fn()) {
+    fn run(&self) {
         while let Some((ranges, scattered)) = self.next() {
             let Some(turn) = self.await_turn() else { return };
             let ranges =
@@ -110,15 +113,39 @@ impl Reclaimer {
                 self.db.compact_range_opt(Some(start), Some(end), &options);
             }
             drop(turn);
-            freed();
+            if let Some(freed) = &self.work.lock().freed {
+                freed();
+            }
         }
     }
 
-    /// None: there is too little, and this thread ends.
+    /// Ranges in which everything was deleted, and those that lie in many small files. None: there is too little, or the
+    /// database is closing, and this thread ends.
     fn next(&self) -> Option<(Ranges, Ranges)> {
         let mut work = self.work.lock();
-        work.running = self.size(&mut work.ranges) >= WORTH_BYTES || !work.scattered.is_empty();
-        work.running.then(|| (std::mem::take(&mut work.ranges), std::mem::take(&mut work.scattered)))
+        let mut quiet = false;
+        while !self.is_closing() {
+            let tables = self.tables.load(Ordering::Acquire);
+            let many = tables >= TABLES_BETWEEN_LOOKS;
+            let scattered = if many && (quiet || tables >= TABLES_AT_MOST) {
+                self.tables.store(0, Ordering::Release);
+                scattered(self.db.live_files().unwrap_or_default())
+            } else {
+                Ranges::new()
+            };
+            let worth = self.size(&mut work.ranges) >= WORTH_BYTES;
+            if worth || !scattered.is_empty() {
+                let ranges = if worth { std::mem::take(&mut work.ranges) } else { Ranges::new() };
+                return Some((ranges, scattered));
+            }
+            if !many || quiet {
+                break;
+            }
+            let waited = self.changed.wait_for(&mut work, QUIET);
+            quiet = waited.timed_out() && self.tables.load(Ordering::Acquire) == tables;
+        }
+        work.running = false;
+        None
     }
 
     /// None: the database is closing.
@@ -147,7 +174,9 @@ impl Reclaimer {
     /// Breaks off what is running. Only for a database that nobody uses any more: it does no work in the background after this.
     pub fn close(&self) {
         self.closing.store(true, Ordering::Release);
-        let Some(thread) = self.work.lock().thread.take() else { return };
+        let thread = self.work.lock().thread.take();
+        self.changed.notify_all();
+        let Some(thread) = thread else { return };
         if !thread.is_finished() {
             self.db.cancel_all_background_work(false);
         }
@@ -219,7 +248,7 @@ mod tests {
             let files = std::fs::read_dir(dir.path()).expect("list").flatten();
             files.filter(|file| file.file_name().to_string_lossy().ends_with(".sst")).count()
         };
-        let count = 3 * SMALL_FILES;
+        let count = SMALL_FILES + 2 * TABLES_BETWEEN_LOOKS;
         let mut most = 0;
         for table in 0..count as u64 {
             let row = |n: u64| ((table * 10 + n).to_be_bytes().to_vec().into(), noise(n, 300).into());
@@ -231,6 +260,11 @@ mod tests {
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
         while tables() > SMALL_FILES + TABLES_BETWEEN_LOOKS {
             assert!(std::time::Instant::now() < deadline, "{} tables", tables());
+            // Files that were merged while a table was being taken over go after the next flush.
+            let mut same = WriteBatch::default();
+            same.put(0u64.to_be_bytes().to_vec(), noise(0, 300));
+            data.write(same).expect("write");
+            data.flush().expect("flush");
             std::thread::sleep(std::time::Duration::from_millis(20));
         }
         assert_eq!(data.snapshot().scan(b"", b"").count(), 10 * count);

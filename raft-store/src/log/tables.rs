@@ -81,25 +81,32 @@ impl Tables {
     /// the rest of the batch is on disk, too.
     pub fn take(&self, batch: &mut WriteBatch) -> io::Result<BTreeSet<Bytes>> {
         let (mut new, mut old) = (BTreeMap::new(), BTreeSet::new());
-        let mut rest = Vec::with_capacity(batch.ops.len());
-        for op in std::mem::take(&mut batch.ops) {
+        let concerns = |op: &WriteOp| match op {
+            WriteOp::Put { key, .. } | WriteOp::Delete { key } => is_table(key),
+            WriteOp::DeleteRange { start, .. } => is_table(start),
+        };
+        // Most writes of the log: they stay where they are.
+        if !batch.ops.iter().any(concerns) {
+            return Ok(old);
+        }
+        let (tables, rest) = std::mem::take(&mut batch.ops).into_iter().partition::<Vec<_>, _>(concerns);
+        batch.ops = rest;
+        for op in tables {
             match op {
-                WriteOp::Put { key, value } if is_table(&key) => {
+                WriteOp::Put { key, value } => {
                     old.remove(&key);
                     new.insert(key, value);
                 }
-                WriteOp::Delete { key } if is_table(&key) => {
+                WriteOp::Delete { key } => {
                     new.remove(&key);
                     old.insert(key);
                 }
-                WriteOp::DeleteRange { start, end } if is_table(&start) => {
+                WriteOp::DeleteRange { start, end } => {
                     new.retain(|key, _| *key < start || *key >= end);
                     old.extend(self.bytes.lock().range(start..end).map(|(key, _)| key.clone()));
                 }
-                other => rest.push(other),
             }
         }
-        batch.ops = rest;
         for (key, table) in &new {
             self.write(key, table)?;
         }

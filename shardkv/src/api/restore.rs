@@ -1,9 +1,5 @@
 //! How a dump comes back into a cluster that is empty.
 
-use bytes::Bytes;
-use flotilla_types::limits::MESSAGE_BYTES_MAX;
-use prost::Message;
-
 use super::{BulkRows, Row};
 
 /// The group takes rows of a dump from now on, and serves nothing until that is published. Repeats are answered again.
@@ -47,50 +43,10 @@ pub struct RestoreRows {
     /// Its session floor.
     #[prost(uint64, tag = "9")]
     pub floor_ms: u64,
-    /// The rows again, if they shrink: then there are none above. Every replica writes the command to its log, and the disk is what a
-    /// restore waits for.
-    #[prost(bytes = "bytes", tag = "10")]
-    pub packed: Bytes,
+    // Tag 10 was used by earlier development builds.
     /// In the log: the rows travel beside the command, and there are none above.
     #[prost(message, optional, tag = "11")]
     pub bulk: Option<BulkRows>,
-}
-
-/// What is packed.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Rows {
-    #[prost(message, repeated, tag = "1")]
-    rows: Vec<Row>,
-}
-
-/// Higher ones cost time and gain little.
-const ZSTD_LEVEL: i32 = 1;
-
-impl RestoreRows {
-    /// The same command, as short as it can be.
-    pub fn pack(self) -> Self {
-        let rows = Rows { rows: self.rows };
-        let raw = rows.encode_to_vec();
-        match zstd::bulk::compress(&raw, ZSTD_LEVEL) {
-            Ok(packed) if packed.len() < raw.len() => {
-                Self { rows: Vec::new(), packed: packed.into(), ..self }
-            }
-            _ => Self { rows: rows.rows, ..self },
-        }
-    }
-
-    /// The same command with its rows; none: what is packed are not any.
-    pub fn unpack(self) -> Option<Self> {
-        if self.packed.is_empty() {
-            return Some(self);
-        }
-        // Rows share the memory that they are unpacked into: no more of it than they need.
-        let length = zstd::zstd_safe::get_frame_content_size(&self.packed).ok()??;
-        let length = usize::try_from(length).ok().filter(|length| *length <= MESSAGE_BYTES_MAX)?;
-        let raw = zstd::bulk::decompress(&self.packed, length).ok()?;
-        let Rows { rows } = Rows::decode(Bytes::from(raw)).ok()?;
-        Some(Self { rows, packed: Bytes::new(), ..self })
-    }
 }
 
 /// Everything is there and verified: the group serves.

@@ -37,6 +37,8 @@ async fn watch(client: Client, key: &str, until: impl Fn() -> bool) -> Vec<&'sta
             Ok(None) => "absent",
             Ok(Some(_)) => "there",
             Err(ClientError::Timeout { .. }) => "refused",
+            // A node was killed, or all are busy: that says nothing of the key.
+            Err(ClientError::Unreachable { .. }) => continue,
             Err(error) => panic!("{error}"),
         };
         if seen.last() != Some(&word) {

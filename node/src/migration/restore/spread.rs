@@ -15,7 +15,6 @@ use prost::Message;
 
 use super::groups::Restore;
 use super::{Pieces, RestoreError};
-use crate::migration::dumper;
 
 /// About how many bytes of rows go to a shard in one command.
 const PIECE_BYTES: usize = 2 << 20;
@@ -136,7 +135,6 @@ impl<'r> Spread<'r> {
             floor_ms: self.facts.floor_ms,
             ..RestoreRows::default()
         };
-        let command = dumper::blocking(move || command.pack().encode_to_vec()).await;
-        self.restore.step(gid, Step::Rows(command.into())).await.map(drop)
+        self.restore.step(gid, Step::Rows(command.encode_to_vec().into())).await.map(drop)
     }
 }

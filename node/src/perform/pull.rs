@@ -1,0 +1,213 @@
+//! The new owner's side of a move: asks the old one for the pieces of a shard, and tells it to delete the shard in the end.
+
+use flotilla_proto::ctrl_v1::ShardConfig;
+use flotilla_proto::faults::site;
+use flotilla_proto::kv_v1::{
+    Chunk, Code, DeleteShardsDataRequest, GetShardsDataRequest, GetShardsDataResponse, ShardPhase,
+    TransferAnswer, TransferCursor, TransferPhase,
+};
+use flotilla_shardkv::Outcome;
+use flotilla_types::planted::{self, Bug};
+use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
+
+use super::Inner;
+use crate::moves::{Key, Slot};
+use crate::reconcile::Failure;
+
+impl Inner {
+    pub(super) async fn pull(
+        &self,
+        shard: ShardId,
+        config: ConfigNum,
+        from: GroupId,
+        cursor: TransferCursor,
+        seal: bool,
+    ) -> Result<Outcome, Failure> {
+        self.unless_silent(from)?;
+        // Torn down, it has settled this move, and this group would have everything had it been finished.
+        if self.topology.now().directory.departed(from.get(), config.previous().get()) {
+            return Ok(Outcome::Transfer(TransferAnswer::OutDated));
+        }
+        let key = self.key(shard, config);
+        let slot = self.turn(key, from, &cursor, seal).await;
+        // That may have taken long.
+        self.unless_silent(from)?;
+        let transfer = self.piece(key, from, cursor, seal).await?;
+        if let (TransferAnswer::Chunk(_), Some(slot)) = (&transfer, slot) {
+            self.pace.keep(key, slot);
+        }
+        Ok(Outcome::Transfer(transfer))
+    }
+
+    // A source that does not answer must not hold the turns of those that do.
+    fn unless_silent(&self, from: GroupId) -> Result<(), Failure> {
+        match self.peers.is_silent(from) {
+            true => Err(Failure(format!("group {from} did not answer a moment ago"))),
+            false => Ok(()),
+        }
+    }
+
+    // So many shards are copied at a time, each until its seal. One that has only changes left and no slot does not wait for one: they pile
+    // up, and in the end writers stand still for them.
+    async fn turn(&self, key: Key, from: GroupId, cursor: &TransferCursor, seal: bool) -> Option<Slot> {
+        let kept = self.pace.kept(key);
+        if seal {
+            return None;
+        }
+        if kept.is_some() || cursor.phase() == TransferPhase::Delta {
+            return kept;
+        }
+        self.unless_taken_back(key, from, self.pace.slot()).await.flatten()
+    }
+
+    async fn piece(
+        &self,
+        key: Key,
+        from: GroupId,
+        cursor: TransferCursor,
+        seal: bool,
+    ) -> Result<TransferAnswer, Failure> {
+        let Key { shard, config, .. } = key;
+        let chunk_bytes = self.give_way(shard, &cursor).await;
+        self.moves.asking(key, from, seal, self.env.clock.now_ms());
+        let request = GetShardsDataRequest {
+            gid: from.get(),
+            shard: shard.get(),
+            config: config.get(),
+            leader: cursor.phase() == TransferPhase::Delta,
+            cursor: Some(cursor),
+            seal,
+            bytes_max: self.env.faults.choose(site::TINY_TRANSFER_CHUNK, chunk_bytes as u64, 1),
+            chunks_max: 1,
+        };
+        let answer = match self.ahead.answer(&request).await {
+            Some(answer) => answer?,
+            None => self.ask(from, request.clone()).await?,
+        };
+        self.pieces.answered(shard, answer.applied);
+        let transfer = self.transfer(from, answer, seal).await?;
+        if let TransferAnswer::Chunk(chunk) = &transfer {
+            self.ask_ahead(from, request, chunk);
+            self.pieces.came(shard, chunk.last.is_some());
+            if chunk.last.is_some() && planted::is(Bug::DeleteBeforeInstall) {
+                drop(self.delete_at_source(shard, config, from).await);
+            }
+        }
+        Ok(transfer)
+    }
+
+    fn ask(
+        &self,
+        from: GroupId,
+        request: GetShardsDataRequest,
+    ) -> impl Future<Output = Result<GetShardsDataResponse, Failure>> + Send + use<> {
+        let (peers, config) = (self.peers.clone(), ConfigNum(request.config).previous());
+        async move { peers.ask(from, config, |peer| peer.get_shards_data(request.clone())).await }
+    }
+
+    // Where the next piece begins, if it can come while this one is committed: in the base copy, while nobody else is at work here or there.
+    pub(super) fn follows<'a>(&self, chunk: &'a Chunk) -> Option<&'a TransferCursor> {
+        let busy = self.pieces.busy(ShardId(chunk.shard)) && !self.env.faults.fires(site::HASTY_MOVE);
+        chunk.next.as_ref().filter(|next| !busy && next.phase() != TransferPhase::Delta)
+    }
+
+    fn ask_ahead(&self, from: GroupId, request: GetShardsDataRequest, chunk: &Chunk) {
+        let Some(next) = self.follows(chunk) else { return };
+        let next = GetShardsDataRequest { cursor: Some(next.clone()), ..request };
+        let machine = self.group.machine();
+        let awaited = |shard| machine.phase(shard) == ShardPhase::Pulling;
+        self.ahead.ask(&self.env.spawner, next.clone(), awaited, self.ask(from, next));
+    }
+
+    pub(super) fn key(&self, shard: ShardId, config: ConfigNum) -> Key {
+        Key { gid: self.replica.gid, config, shard }
+    }
+
+    // Clients come first, but for the short last part: that is for them. Gives the size of the next piece.
+    async fn give_way(&self, shard: ShardId, cursor: &TransferCursor) -> usize {
+        let (busy, last) = self.pieces.look(shard, self.pace.ops());
+        if busy
+            && cursor.phase() == TransferPhase::Rows
+            && let Some((_, took)) = last
+        {
+            self.pace.rest(took).await;
+        }
+        let bytes = self.pace.chunk_bytes(busy, last, self.chunk_bytes);
+        self.pieces.begin(shard, bytes);
+        bytes
+    }
+
+    pub(super) fn committed(&self, shard: ShardId, config: ConfigNum) {
+        let key = self.key(shard, config);
+        self.moves.committed(key);
+        if self.group.machine().phase(shard) == ShardPhase::Pulling {
+            self.pieces.committed(shard);
+        } else {
+            // Arrived, or else the old owner took it back.
+            drop(self.pace.kept(key));
+            self.moves.end(key, "taken back");
+            self.pieces.end(shard);
+        }
+    }
+
+    async fn transfer(
+        &self,
+        from: GroupId,
+        answer: GetShardsDataResponse,
+        seal: bool,
+    ) -> Result<TransferAnswer, Failure> {
+        match answer.code() {
+            Code::Ok => {}
+            Code::NotReady => return Err(Failure(format!("group {from} is not ready: {}", answer.message))),
+            Code::OutDated => return Ok(TransferAnswer::OutDated),
+            code => return Err(Failure(format!("group {from} answered {code:?}: {}", answer.message))),
+        }
+        if crc32c::crc32c(&answer.chunk) != answer.crc32c {
+            return Err(Failure(format!("a chunk from group {from} arrived damaged")));
+        }
+        let bytes = answer.chunk.len();
+        let chunk = Chunk::decode_from(answer.chunk).map_err(|error| Failure(error.to_string()))?;
+        let key = self.key(ShardId(chunk.shard), ConfigNum(chunk.config));
+        self.moves.received(key, &chunk, bytes);
+        // Whoever writes to the shard waits for its last piece.
+        if !seal {
+            self.unless_taken_back(key, from, self.pace.flow(bytes)).await;
+        }
+        Ok(TransferAnswer::Chunk(chunk))
+    }
+
+    // Waits, but not for a move that is over: the old owner has the shard back, and will say so when it is asked next.
+    async fn unless_taken_back<T>(
+        &self,
+        key: Key,
+        from: GroupId,
+        waiting: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut known = self.topology.watch();
+        let is_back = |config: &ShardConfig| config.number() > key.config && config.owner(key.shard) == from;
+        let taken_back = async { drop(known.wait_for(|known| is_back(&known.config)).await) };
+        tokio::select! {
+            biased;
+            done = waiting => Some(done),
+            () = taken_back => None,
+        }
+    }
+
+    pub(super) async fn delete_at_source(
+        &self,
+        shard: ShardId,
+        config: ConfigNum,
+        from: GroupId,
+    ) -> Result<Outcome, Failure> {
+        // A group is torn down only once it has settled everything, this deletion included.
+        if self.topology.now().directory.departed(from.get(), config.previous().get()) {
+            return Ok(Outcome::SourceDeleted);
+        }
+        let request = DeleteShardsDataRequest { gid: from.get(), shard: shard.get(), config: config.get() };
+        let answer = self.peers.ask(from, config.previous(), |peer| peer.delete_shards_data(request)).await?;
+        match answer.code() {
+            Code::Ok => Ok(Outcome::SourceDeleted),
+            code => Err(Failure(format!("group {from} answered {code:?}: {}", answer.message))),
+        }
+    }
+}

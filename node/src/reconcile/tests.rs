@@ -1,0 +1,129 @@
+//! Work in many steps, on a group of one replica.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_proto::env::Environment;
+use flotilla_raft_store::{Group, GroupOptions, Peer, ReplicaId, Role, Store, StoreOptions};
+use flotilla_types::engine::Reader;
+use flotilla_types::{
+    ClusterId, ConfigNum, EngineError, GroupId, Machine, MemberId, NodeId, Txn, Wire, WireError,
+};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+
+use super::{Failure, Performer, carry_out};
+
+/// Counts up to an end, one step at a time.
+#[derive(Clone, Debug)]
+struct Counter(u64);
+
+const END: u64 = 20;
+
+#[derive(Clone, Copy, Debug)]
+enum Command {
+    /// From this number to the next.
+    Step(u64),
+    /// To the end, wherever it is.
+    End,
+}
+
+impl Wire for Command {
+    fn encode_to(&self, buffer: &mut Vec<u8>) {
+        let number = match self {
+            Self::Step(from) => *from,
+            Self::End => END,
+        };
+        buffer.extend_from_slice(&number.to_be_bytes());
+    }
+
+    fn decode_from(bytes: Bytes) -> Result<Self, WireError> {
+        let number = bytes.first_chunk().map(|number| u64::from_be_bytes(*number)).unwrap_or_default();
+        Ok(if number == END { Self::End } else { Self::Step(number) })
+    }
+}
+
+impl Machine for Counter {
+    type Options = ();
+    type Command = Command;
+    type Response = Command;
+    type Query = ();
+    type Answer = ();
+    type Action = u64;
+    type Outcome = ();
+
+    fn open((): &(), _: &dyn Reader) -> Result<Self, EngineError> {
+        Ok(Self(0))
+    }
+
+    fn apply(&mut self, _: &mut Txn<'_>, command: Command) -> Result<Command, EngineError> {
+        match command {
+            Command::Step(from) if from == self.0 => self.0 += 1,
+            Command::Step(_) => {}
+            Command::End => self.0 = END,
+        }
+        Ok(command)
+    }
+
+    fn query(&self, _: &dyn Reader, (): ()) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn actions(&self) -> Vec<u64> {
+        (self.0 < END).then_some(self.0).into_iter().collect()
+    }
+
+    fn resolve(&self, action: &u64, (): ()) -> Option<Command> {
+        Some(Command::Step(*action))
+    }
+}
+
+/// Does every step, and says what follows without a look at the state.
+struct Steps {
+    group: Group<Counter>,
+    /// While this step is being done, somebody else brings the state to its end.
+    overtaken: u64,
+    done: Arc<Mutex<Vec<u64>>>,
+}
+
+impl Performer<Counter> for Steps {
+    fn perform(&self, step: u64) -> BoxFuture<'static, Result<(), Failure>> {
+        self.done.lock().push(step);
+        let (group, overtaken) = (self.group.clone(), step == self.overtaken);
+        Box::pin(async move {
+            if overtaken {
+                group.propose(Command::End).await.map_err(|error| Failure(error.to_string()))?;
+            }
+            Ok(())
+        })
+    }
+
+    fn next(&self, step: &u64, (): &()) -> Option<u64> {
+        Some(step + 1).filter(|next| *next < END)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_run_of_steps_ends_where_the_state_goes_another_way() {
+    for (overtaken, steps) in [(END, END), (5, 6)] {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let env = Environment::real();
+        let store = StoreOptions::new(dir.path(), ClusterId(1), NodeId(1));
+        let store = Store::open(store, &env).expect("a new directory");
+        let replica = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(1) };
+        let group = Group::open(GroupOptions::new(replica, ()), &store, &env).await.expect("a new group");
+        let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
+        group.initialize([(MemberId(1), peer)].into()).await.expect("initialised");
+        group.watch().wait_for(|now| now.role == Role::Leader).await.expect("it leads");
+
+        let done = Arc::default();
+        let performer = Steps { group: group.clone(), overtaken, done: Arc::clone(&done) };
+        assert_eq!(carry_out(&group, &performer, 0, &env).await, Ok(()));
+        assert_eq!(*done.lock(), (0..steps).collect::<Vec<_>>());
+        assert!(group.actions().is_empty(), "all steps that were done are recorded");
+
+        group.shutdown().await;
+        env.spawner.stop().await;
+        store.close();
+    }
+}
