@@ -17,6 +17,8 @@ use crate::proxy::{Proxy, Weather};
 const PORT_TRIES: usize = 5;
 /// How long a process may take to listen.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(20);
+/// After so many entries a group builds a snapshot, with [`Builder::tiny_snapshots`].
+pub const TINY_SNAPSHOT_ENTRIES: u64 = 20;
 
 /// A cluster to be.
 #[derive(Clone, Debug)]
@@ -73,7 +75,7 @@ impl Builder {
 
     /// Snapshots after every few entries.
     pub fn tiny_snapshots(self) -> Self {
-        self.setting("snapshot_log_entries", 20)
+        self.setting("snapshot_log_entries", TINY_SNAPSHOT_ENTRIES)
     }
 
     /// Moves slow enough to be caught in the act: chunks of 1 KiB, so many bytes per second. Most of them come as tables all the same.

@@ -40,7 +40,7 @@ use tempfile::TempDir;
 use tokio::sync::SemaphorePermit;
 
 pub use admin::{Groups, key_of, new_groups, shards_of};
-pub use builder::Builder;
+pub use builder::{Builder, TINY_SNAPSHOT_ENTRIES};
 pub use eventually::eventually;
 pub use grpc::Wish;
 pub use process::{NodePlan, NodeProcess};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_checker::record::Outcome;
 use flotilla_checker::{Limits, judge_within};
-use flotilla_tests::cluster::{Cluster, key_of, shards_of};
+use flotilla_tests::cluster::{Cluster, TINY_SNAPSHOT_ENTRIES, key_of, shards_of};
 use flotilla_tests::load::{Appenders, Sharers};
 use flotilla_tests::proxy::Weather;
 use flotilla_tests::rows::{assert_scan, get_all, put_all, rows};
@@ -77,6 +77,12 @@ async fn b3_snapshots_all_the_time() {
     cluster.leave(&client, &[1]).await;
     cluster.join(&client, &[(3, NEAR)]).await;
     get_all(&client, &data).await;
+    // How many entries these changes took is chance: reports and pieces may share them. These are enough for a snapshot by themselves.
+    let key = key_of(shards_of(&cluster.config(&client).await, 2)[0], SHARDS, 0);
+    for entry in 1..=TINY_SNAPSHOT_ENTRIES {
+        client.admin().configure("moves-max", &entry.to_string()).await.unwrap();
+        client.put(key.clone(), "an entry").await.unwrap();
+    }
     cluster
         .wait_view("logs are compacted behind snapshots", |view| {
             let compacted =
