@@ -40,4 +40,14 @@ pub enum BenchError {
     /// A shard could not be moved.
     #[error("{0}")]
     Move(String),
+    /// What was put there before measuring cannot be read as it was.
+    #[error(
+        "{key} does not read as it was filled: {why}; with --filled, an earlier run must have written as much"
+    )]
+    ReadBack {
+        /// The first such key.
+        key: String,
+        /// What is wrong with it.
+        why: String,
+    },
 }

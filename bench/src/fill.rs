@@ -11,6 +11,8 @@ use crate::error::BenchError;
 const IN_FLIGHT: usize = 32;
 /// After so many bytes it is said how far it is.
 const SAID_EVERY_BYTES: u64 = 32 << 20;
+/// About so many keys are read back.
+const READ_BACK: u64 = 1000;
 
 /// What is put.
 #[derive(Clone, Copy, Debug)]
@@ -25,13 +27,10 @@ pub struct Filling {
 
 /// Writes keys that begin with `tag`; of keys that are there from before, it makes no more.
 pub async fn fill(client: &Client, tag: &str, what: Filling, say: &dyn Fn(&str)) -> Result<(), BenchError> {
-    let count = what.bytes.div_ceil(what.value_bytes.max(1) as u64);
+    let count = what.count();
     let said_every = (SAID_EVERY_BYTES / what.value_bytes.max(1) as u64).max(1);
-    let mut puts = stream::iter((0..count).map(|number| {
-        let key = format!("{tag}fill-{number:010}");
-        client.put(key, what.value(number))
-    }))
-    .buffer_unordered(IN_FLIGHT);
+    let mut puts = stream::iter((0..count).map(|number| client.put(key(tag, number), what.value(number))))
+        .buffer_unordered(IN_FLIGHT);
     let mut done = 0;
     while let Some(result) = puts.next().await {
         result.map_err(|error| BenchError::Fill {
@@ -48,7 +47,31 @@ pub async fn fill(client: &Client, tag: &str, what: Filling, say: &dyn Fn(&str))
     Ok(())
 }
 
+/// Reads some of what [`fill`] wrote, evenly spread, and gives how many. One that is missing or differs is an error.
+pub(crate) async fn read_back(client: &Client, tag: &str, what: Filling) -> Result<u64, BenchError> {
+    let checks = what.count().min(READ_BACK);
+    for number in (0..checks).map(|check| check * what.count() / checks) {
+        let key = key(tag, number);
+        let why = match client.get(key.clone()).await {
+            Ok(Some(found)) if found.value == what.value(number) => continue,
+            Ok(Some(_)) => "it has another value".to_owned(),
+            Ok(None) => "it is not there".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        return Err(BenchError::ReadBack { key, why });
+    }
+    Ok(checks)
+}
+
+fn key(tag: &str, number: u64) -> String {
+    format!("{tag}fill-{number:010}")
+}
+
 impl Filling {
+    fn count(&self) -> u64 {
+        self.bytes.div_ceil(self.value_bytes.max(1) as u64)
+    }
+
     fn value(&self, number: u64) -> Bytes {
         let mut dice = Dice::new(number);
         let mut value = BytesMut::with_capacity(self.value_bytes + 16);

@@ -62,7 +62,7 @@ pub use keys::Distribution;
 pub use live::Live;
 pub use machine::Machine;
 pub use matrix::{Cell, Matrix};
-pub use moving::{MovePlan, MoveReport, measure_moves};
+pub use moving::{IdleMoveReport, MovePlan, MoveReport, measure_idle_moves, measure_moves};
 pub use op::Op;
 pub use page::{Sheet, put_into};
 pub use plan::{Pace, Plan};

@@ -39,6 +39,13 @@ pub struct Needed {
     pub memory_bytes: u64,
 }
 
+impl Needed {
+    /// The memory in MiB.
+    pub fn memory_mib(&self) -> f64 {
+        self.memory_bytes as f64 / f64::from(1 << 20)
+    }
+}
+
 impl Sampler {
     /// Looks at the servers that listen at these endpoints. None: one of them is not on this machine, or not ours to look at.
     pub fn start(endpoints: &[String]) -> Option<Self> {

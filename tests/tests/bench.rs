@@ -78,3 +78,16 @@ async fn moves_are_measured() {
     assert!(number(&report, "pause_p50_ms") <= number(&report, "pause_max_ms"), "{report}");
     assert!(number(&report, "checks") > 1000.0 && number(&report, "violations") == 0.0, "{report}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_moves_are_measured_and_their_rows_read_back() {
+    let cluster = cluster().await;
+    let arguments = ["bench", "move", "--idle", "--moves", "2", "--shard-bytes", "819200", "--peace", "10ms"];
+    let run = async |more| cluster.flotilla(&[&arguments[..], &[more]].concat()).await;
+    let report = run("--json").await.expect(0, &[]).json();
+    assert_eq!((number(&report, "bytes"), number(&report, "checks")), (1_638_400.0, 100.0), "{report}");
+    assert!(number(&report, "mb_per_s") > 0.0 && number(&report, "memory_mib") >= 0.0, "{report}");
+    let lost = "{bench-move}fill-0000000007";
+    cluster.flotilla(&["delete", lost]).await.expect(0, &[]);
+    run("--filled").await.expect(1, &[lost, "it is not there"]);
+}

@@ -11,6 +11,7 @@
 //! pause: so the same is measured without a move, for as long. A move's speed counts from the request to the first
 //! acknowledgement by the new owner. Every write is noted and read back in the end.
 
+mod idle;
 mod prober;
 mod report;
 
@@ -22,10 +23,12 @@ use flotilla_proto::env::Environment;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use tokio::time::timeout;
 
+pub use idle::{IdleMoveReport, measure_idle_moves};
 pub use report::MoveReport;
 
 use crate::error::BenchError;
-use crate::fill::{Filling, fill};
+use crate::fill::{Filling, fill, read_back};
+use crate::sampler::{Base, Sampler};
 use crate::target::Target;
 use prober::{Prober, Window};
 use report::Moved;
@@ -98,6 +101,11 @@ impl MovePlan {
         }
     }
 
+    /// What the shard holds. It does not compress, so that the speed of a move is that of its bytes.
+    fn filling(&self) -> Filling {
+        Filling { bytes: self.shard_bytes, value_bytes: FILL_VALUE_BYTES, compresses: false }
+    }
+
     /// How many keys of the moving shard are written. On few, a move has little to catch up with, however many writes there are.
     fn moving_keys(&self) -> u32 {
         let rows = u32::try_from(self.shard_bytes / FILL_VALUE_BYTES as u64).unwrap_or(KEYS_MAX);
@@ -107,21 +115,13 @@ impl MovePlan {
 
 /// Moves a shard to and fro and tells what clients saw; `say` is told what happens.
 pub async fn measure_moves(plan: &MovePlan, say: &dyn Fn(&str)) -> Result<MoveReport, BenchError> {
-    plan.check()?;
-    let client = connect(plan).await?;
-    let shards = client.directory().shards;
-    let shard = shard_of_key(TAG.as_bytes(), shards);
-    let groups = groups(&client)?;
-    if !plan.filled {
-        // They do not compress, so that the speed of a move is that of its bytes.
-        let what = Filling { bytes: plan.shard_bytes, value_bytes: FILL_VALUE_BYTES, compresses: false };
-        fill(&client, TAG, what, say).await?;
-    }
-    let moving = Prober::start(&client, plan, (plan.rate, plan.moving_keys()), TAG, None);
-    let others = Prober::start(&client, plan, (plan.other_rate, KEYS_MIN), "bench-other:", Some(shard));
+    let mover = Mover::prepare(plan, say).await?;
+    let (client, shard) = (&mover.client, mover.shard);
+    let moving = Prober::start(client, plan, (plan.rate, plan.moving_keys()), TAG, None);
+    let others = Prober::start(client, plan, (plan.other_rate, KEYS_MIN), "bench-other:", Some(shard));
     let mut moved = Vec::new();
     for number in 1..=plan.moves {
-        let done = one_move(plan, &client, shard, groups, [&moving, &others]).await;
+        let done = one_move(plan, &mover, [&moving, &others]).await;
         let done = match done {
             Ok(done) => done,
             Err(error) => {
@@ -133,8 +133,72 @@ pub async fn measure_moves(plan: &MovePlan, say: &dyn Fn(&str)) -> Result<MoveRe
         say(&format!("move {number} of {}: {done}", plan.moves));
         moved.push(done);
     }
-    let (moving, others) = (moving.end().await, others.end().await);
-    Ok(MoveReport::new(plan, &moved, [moving, others]))
+    let memory_mib = mover.memory_mib();
+    let (mut moving, others) = (moving.end().await, others.end().await);
+    moving.checks += read_back(client, TAG, plan.filling()).await?;
+    Ok(MoveReport::new(plan, &moved, [moving, others], memory_mib))
+}
+
+/// A filled shard, and the two groups between which it moves.
+struct Mover {
+    client: Client,
+    shard: ShardId,
+    groups: [u64; 2],
+    /// The nodes' memory since the shard is filled.
+    memory: Option<(Base, Sampler)>,
+}
+
+impl Mover {
+    async fn prepare(plan: &MovePlan, say: &dyn Fn(&str)) -> Result<Self, BenchError> {
+        plan.check()?;
+        let client = connect(plan).await?;
+        let shard = shard_of_key(TAG.as_bytes(), client.directory().shards);
+        let groups = groups(&client)?;
+        if !plan.filled {
+            fill(&client, TAG, plan.filling(), say).await?;
+        }
+        let memory = Sampler::start(&plan.endpoints).map(|sampler| (sampler.begin(), sampler));
+        Ok(Self { client, shard, groups, memory })
+    }
+
+    /// Gives the shard to the group that does not have it: which that is, and by which configuration.
+    async fn ask(&self) -> Result<(u64, u64), BenchError> {
+        let Self { client, shard, groups, .. } = self;
+        let owner = client.config().shards.get(shard.get() as usize).copied().unwrap_or(0);
+        let to = if owner == groups[0] { groups[1] } else { groups[0] };
+        let refused = |error| BenchError::Move(format!("shard {shard} cannot be moved: {error}"));
+        Ok((to, client.admin().move_shard(*shard, GroupId(to)).await.map_err(refused)?.config))
+    }
+
+    /// Waits until nobody owes anything of that configuration.
+    async fn settle(&self, config: u64) -> Result<(), BenchError> {
+        let settled = || live(&self.client.directory()).all(|group| group.settled >= config);
+        self.until("is not settled", settled).await
+    }
+
+    /// Waits until `done`; `lacks` says what is wrong with the shard before.
+    async fn until(&self, lacks: &str, done: impl Fn() -> bool) -> Result<(), BenchError> {
+        let began = Instant::now();
+        while !done() {
+            if began.elapsed() > MOVE_MAX {
+                let (shard, seconds) = (self.shard, MOVE_MAX.as_secs());
+                return Err(BenchError::Move(format!(
+                    "shard {shard} {lacks} after {seconds} s: see `flotilla status` for what holds it up"
+                )));
+            }
+            tokio::time::sleep(LOOK_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    fn memory_mib(&self) -> Option<f64> {
+        self.memory.as_ref().map(|(base, sampler)| sampler.since(base).memory_mib())
+    }
+}
+
+/// Millions of bytes a second.
+fn mb_per_s(bytes: u64, took: Duration) -> f64 {
+    bytes as f64 / 1e6 / took.as_secs_f64().max(f64::MIN_POSITIVE)
 }
 
 async fn connect(plan: &MovePlan) -> Result<Client, BenchError> {
@@ -166,45 +230,20 @@ fn live(directory: &Directory) -> impl Iterator<Item = &GroupRecord> {
     directory.groups.iter().filter(|group| group.gid != 0 && group.left == 0)
 }
 
-async fn one_move(
-    plan: &MovePlan,
-    client: &Client,
-    shard: ShardId,
-    groups: [u64; 2],
-    probers: [&Prober; 2],
-) -> Result<Moved, BenchError> {
+async fn one_move(plan: &MovePlan, mover: &Mover, probers: [&Prober; 2]) -> Result<Moved, BenchError> {
     let windows = || probers.map(Prober::open_window);
     let close = |windows: [Window; 2]| windows.map(Window::close);
     // The first acknowledgement tells who has the shard; without one there would be no hand-over.
-    timeout(MOVE_MAX, until(|| probers[0].served_by() != 0)).await.map_err(|_| {
-        BenchError::Move(format!("no write to shard {shard} is acknowledged: see `flotilla status`"))
-    })?;
-    let owner = client.config().shards.get(shard.get() as usize).copied().unwrap_or(0);
-    let to = if owner == groups[0] { groups[1] } else { groups[0] };
+    mover.until("has acknowledged no write", || probers[0].served_by() != 0).await?;
     let during = windows();
     let start = Instant::now();
-    let asked = client.admin().move_shard(shard, GroupId(to)).await;
-    let config =
-        asked.map_err(|error| BenchError::Move(format!("shard {shard} cannot be moved: {error}")))?.config;
-    let late = |what: &str| {
-        let seconds = MOVE_MAX.as_secs();
-        BenchError::Move(format!(
-            "shard {shard} {what} after {seconds} s: see `flotilla status` for what holds it up"
-        ))
-    };
-    let served = timeout(MOVE_MAX, until(|| probers[0].served_by() == to)).await;
-    let took = served.map(|()| start.elapsed()).map_err(|_| late("is not served by its new owner"))?;
-    let settled = || live(&client.directory()).all(|group| group.settled >= config);
-    timeout(MOVE_MAX, until(settled)).await.map_err(|_| late("is moved, but not settled"))?;
+    let (to, config) = mover.ask().await?;
+    mover.until("is not served by its new owner", || probers[0].served_by() == to).await?;
+    let took = start.elapsed();
+    mover.settle(config).await?;
     let settled = start.elapsed();
     let (during, handover) = (close(during), probers[0].handover());
     let peace = windows();
     tokio::time::sleep(plan.peace.max(settled)).await;
     Ok(Moved { took, settled, handover, peace: close(peace), during })
-}
-
-async fn until(mut done: impl FnMut() -> bool) {
-    while !done() {
-        tokio::time::sleep(LOOK_INTERVAL).await;
-    }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::MovePlan;
 use super::prober::{Checked, Seen};
+use super::{MovePlan, mb_per_s};
 use crate::contest::middle;
 
 /// One move. Of each pair, the first is the moving shard, the second all others.
@@ -71,6 +71,8 @@ pub struct MoveReport {
     pub other_p99_ms: f64,
     /// The worst p99 of writes to other shards without moves.
     pub baseline_p99_ms: f64,
+    /// By how much the memory of any node grew at most, in MiB; none: they are not on this machine.
+    pub memory_mib: Option<f64>,
     /// Writes acknowledged.
     pub writes: u64,
     /// Writes that failed.
@@ -85,8 +87,7 @@ pub struct MoveReport {
 
 impl MoveReport {
     /// Counts together; there was at least one move.
-    pub fn new(plan: &MovePlan, moved: &[Moved], checked: [Checked; 2]) -> Self {
-        let seconds: f64 = moved.iter().map(|one| one.took.as_secs_f64()).sum();
+    pub fn new(plan: &MovePlan, moved: &[Moved], checked: [Checked; 2], memory_mib: Option<f64>) -> Self {
         let bytes = plan.shard_bytes * moved.len() as u64;
         let worst = |figure: fn(&Moved) -> f64| moved.iter().map(figure).fold(0.0, f64::max);
         let seen = || moved.iter().flat_map(|one| one.peace.iter().chain(&one.during));
@@ -95,7 +96,7 @@ impl MoveReport {
         Self {
             moves: u32::try_from(moved.len()).unwrap_or(u32::MAX),
             bytes,
-            mb_per_s: bytes as f64 / 1e6 / seconds.max(f64::MIN_POSITIVE),
+            mb_per_s: mb_per_s(bytes, moved.iter().map(|one| one.took).sum()),
             handover_p50_ms: middle(moved.iter().map(|one| ms(one.handover)).collect()),
             handover_max_ms: worst(|one| ms(one.handover)),
             pause_p50_ms: middle(pauses),
@@ -106,6 +107,7 @@ impl MoveReport {
             moving_p99_ms: moved.iter().map(|one| p99(&one.during[0])).fold(0.0, f64::max),
             other_p99_ms: moved.iter().map(|one| p99(&one.during[1])).fold(0.0, f64::max),
             baseline_p99_ms: moved.iter().map(|one| p99(&one.peace[1])).fold(0.0, f64::max),
+            memory_mib,
             writes: seen().map(|seen| seen.writes).sum(),
             errors: seen().map(|seen| seen.errors).sum(),
             checks: checked.iter().map(|one| one.checks).sum(),

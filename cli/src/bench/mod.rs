@@ -68,6 +68,13 @@ fn failed(error: BenchError) -> anyhow::Error {
     match &error {
         BenchError::Plan(words) => exit::misuse(words),
         BenchError::Connect { .. } | BenchError::Fill { .. } => exit::unreachable(error.to_string()),
-        BenchError::File { .. } | BenchError::Move(_) => exit::no(error.to_string()),
+        BenchError::File { .. } | BenchError::Move(_) | BenchError::ReadBack { .. } => {
+            exit::no(error.to_string())
+        }
     }
+}
+
+/// The end of a line, if the nodes' memory was measured.
+fn memory(mib: Option<f64>) -> String {
+    mib.map_or(String::new(), |mib| format!("; at most {mib:.0} MiB more memory in any node"))
 }

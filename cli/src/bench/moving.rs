@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use flotilla_bench::{MovePlan, MoveReport, measure_moves};
+use flotilla_bench::{BenchError, IdleMoveReport, MovePlan, MoveReport, measure_idle_moves, measure_moves};
 use serde_json::json;
 
-use super::failed;
+use super::{failed, memory};
 use crate::args::Common;
 use crate::progress::Progress;
 use crate::table::size;
@@ -43,6 +43,9 @@ pub struct MoveArgs {
     /// The shard is filled from an earlier run with the same --shard-bytes
     #[arg(long)]
     filled: bool,
+    /// Nobody writes: how fast the shard moves when it need not give way, with --peace before each move
+    #[arg(long, conflicts_with_all = ["rate", "keys", "other_rate", "value_size"])]
+    idle: bool,
 }
 
 /// `flotilla bench move`.
@@ -60,16 +63,11 @@ pub async fn run(common: &Common, args: MoveArgs) -> Result<()> {
         run: rand::random(),
         connect_max: common.timeout,
     };
-    let progress = Progress::steps();
-    let say = |words: &str| match words.starts_with("move") {
-        true => progress.note(words),
-        false => progress.label(words),
-    };
-    let report = tokio::select! {
-        report = Box::pin(measure_moves(&plan, &say)) => report.map_err(failed)?,
-        _ = tokio::signal::ctrl_c() => return Err(exit::no("stopped before the end: there is no figure")),
-    };
-    drop(progress);
+    if args.idle {
+        let report = told(async |say| measure_idle_moves(&plan, say).await).await?;
+        return if common.json { output::json(&json!(report)) } else { show_idle(&report) };
+    }
+    let report = told(async |say| measure_moves(&plan, say).await).await?;
     if common.json {
         output::json(&json!(report))?
     } else {
@@ -82,9 +80,31 @@ pub async fn run(common: &Common, args: MoveArgs) -> Result<()> {
     Ok(())
 }
 
+/// Measures while telling how far it is, unless it is interrupted.
+async fn told<R>(measure: impl AsyncFnOnce(&dyn Fn(&str)) -> Result<R, BenchError>) -> Result<R> {
+    let progress = Progress::steps();
+    let say = |words: &str| match words.starts_with("move") {
+        true => progress.note(words),
+        false => progress.label(words),
+    };
+    tokio::select! {
+        report = Box::pin(measure(&say)) => report.map_err(failed),
+        _ = tokio::signal::ctrl_c() => Err(exit::no("stopped before the end: there is no figure")),
+    }
+}
+
+fn show_speed(moves: u32, bytes: u64, mb_per_s: f64, memory_mib: Option<f64>) -> Result<()> {
+    let (bytes, memory) = (size(bytes), memory(memory_mib));
+    output::line(format_args!("{moves} moves, {bytes} together, {mb_per_s:.0} MB/s{memory}"))
+}
+
+fn show_idle(report: &IdleMoveReport) -> Result<()> {
+    show_speed(report.moves, report.bytes, report.mb_per_s, report.memory_mib)?;
+    output::line(format_args!("nobody wrote; {} checks held", report.checks))
+}
+
 fn show(report: &MoveReport) -> Result<()> {
-    let MoveReport { moves, bytes, mb_per_s, .. } = report;
-    output::line(format_args!("{moves} moves, {} together, {mb_per_s:.0} MB/s", size(*bytes)))?;
+    show_speed(report.moves, report.bytes, report.mb_per_s, report.memory_mib)?;
     output::line(format_args!(
         "moving shard: hand-over {:.1} ms (p50), {:.1} ms (worst)",
         report.handover_p50_ms, report.handover_max_ms

@@ -68,7 +68,7 @@ pub async fn measure(stage: &Stage<'_>, number: u32) -> Result<Carried> {
     let memory = stage.sampler.as_ref().zip(seen.base.as_ref()).map(|(sampler, base)| sampler.since(base));
     let plain = plain(stage, &record, number).await?;
     let mut carried = Carried::of(&record, &seen, plain);
-    carried.memory_mib = memory.map(|needed| needed.memory_bytes as f64 / MIB);
+    carried.memory_mib = memory.map(|needed| needed.memory_mib());
     stage.note(format_args!("{number}: {}", carried.words()));
     if number < stage.args.rounds {
         stage.remove(&name(number)).await?;

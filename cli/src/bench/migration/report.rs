@@ -8,6 +8,7 @@ use super::cancel::Cancelled;
 use super::carry::Carried;
 use super::freeze::Frozen;
 use super::restore::Restored;
+use crate::bench::memory;
 use crate::output;
 
 /// All figures of a run.
@@ -107,10 +108,6 @@ impl Report {
 
 fn cores(used: Option<f64>) -> String {
     used.map_or(String::new(), |used| format!(", {used:.1} cores"))
-}
-
-fn memory(mib: Option<f64>) -> String {
-    mib.map_or(String::new(), |mib| format!("; at most {mib:.0} MiB more memory in any node"))
 }
 
 #[cfg(test)]

@@ -70,7 +70,7 @@ pub async fn measure(stage: &Stage<'_>, endpoints: &[String], round: u32) -> Res
         replicated_s: seconds,
         mib_per_s: stage.raw_mib(round).await? / seconds,
         cores: needed.map(|needed| needed.cpu.as_secs_f64() / seconds),
-        memory_mib: needed.map(|needed| needed.memory_bytes as f64 / f64::from(1 << 20)),
+        memory_mib: needed.map(|needed| needed.memory_mib()),
     };
     stage.note(format_args!(
         "restored {} keys: served after {:.1} s, on every replica after {:.1} s, {:.0} MiB/s",
