@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use flotilla_proto::ctrl_v1::{Directory, ShardConfig, WatchConfigResponse};
-use flotilla_raft_store::{Disk, OpenMode};
+use parking_lot::Mutex;
+use flotilla_raft_store::{blocking, Disk, OpenMode};
 use flotilla_types::NodeId;
 use prost::Message;
 use tokio::sync::watch;
@@ -39,6 +40,7 @@ pub struct Topology {
     known: Arc<watch::Sender<Knowledge>>,
     first_hand: Arc<AtomicBool>,
     disk: Arc<dyn Disk>,
+    saving: Arc<Mutex<()>>,
     file: PathBuf,
 }
 
@@ -57,7 +59,7 @@ impl Topology {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Knowledge::default(),
             Err(source) => return Err(NodeError::File { what: "read", path: file, source }),
         };
-        Ok(Self { known: Arc::new(watch::Sender::new(known)), first_hand: Arc::default(), disk, file })
+        Ok(Self { known: Arc::new(watch::Sender::new(known)), first_hand: Arc::default(), saving: Arc::default(), disk, file })
     }
 
     /// What is known now.
@@ -94,12 +96,14 @@ impl Topology {
             }
             news
         });
-        if changed && let Err(error) = self.save() {
+        if changed && let Err(error) = blocking(|| self.save()) {
             warn!(file = %self.file.display(), %error, "topology not saved");
         }
     }
 
     fn save(&self) -> std::io::Result<()> {
+        // One at a time: there is one temporary file, and what is saved last is to be the newest.
+        let _alone = self.saving.lock();
         let known = self.now();
         let message = WatchConfigResponse {
             config: Some((*known.config).clone()),

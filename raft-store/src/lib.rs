@@ -47,6 +47,7 @@ mod suite_test;
 #[path = "../tests/common/machine.rs"]
 mod test_machine;
 
+pub use blocking::blocking;
 pub use data::engine::DataEngine;
 pub use data::pin::Pin;
 pub use disk::{Disk, RocksDisk, RocksOptions};

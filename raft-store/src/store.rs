@@ -20,6 +20,7 @@ use flotilla_types::{ClusterId, DiskId, NodeId, WriteOp};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::blocking::blocking;
 use crate::data::dir::ReplicaDir;
 use crate::disk::{Disk, RocksDisk, RocksOptions};
 use crate::error::StoreError;
@@ -211,10 +212,11 @@ impl Store {
         let failed = |source| StoreError::io(format!("destroy replica {replica}"), source);
         // Data first, and durably: a crash in between leaves a replica that is still listed.
         let path = self.replica_path(replica);
-        match self.disk.files().remove_dir_all(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-            _ => sync_name(self.disk.files(), &path).map_err(failed)?,
-        }
+        let removed = blocking(|| match self.disk.files().remove_dir_all(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => sync_name(self.disk.files(), &path),
+        });
+        removed.map_err(failed)?;
         let entries = LogKey::entries(replica);
         let note = LogKey::Destroyed(replica).encode();
         let value = seal(&note, &Destroyed {});
@@ -235,7 +237,7 @@ impl Store {
 
     /// How many bytes all files of the directory take together.
     pub fn directory_bytes(&self) -> u64 {
-        tree_bytes(self.disk.files(), &self.dir)
+        blocking(|| tree_bytes(self.disk.files(), &self.dir))
     }
 
     /// Whether a write to the log has failed: then no replica of this node will ever be of use, until the directory is

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 
 use super::engine::DataEngine;
+use crate::blocking::blocking;
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::files::{Files, OpenMode, sync_name, write_durably};
@@ -64,8 +65,9 @@ impl DirGuard {
 
 impl Drop for DirGuard {
     fn drop(&mut self) {
+        // The last user may be any task, and a disk may take a second to free a gigabyte.
         if self.doomed.load(Ordering::Acquire)
-            && let Err(error) = remove(self.disk.files(), &self.path)
+            && let Err(error) = blocking(|| remove(self.disk.files(), &self.path))
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove a directory, the next start will");

@@ -155,7 +155,10 @@ impl<M: Machine> Replica<M> {
                     .filter(|other| other.path() != snapshot.path() && !planted::is(Bug::OldSnapshotsStay))
                     .iter()
                     .for_each(|other| other.guard.doom());
-                *current = Some(snapshot.clone());
+                let older = current.replace(snapshot.clone());
+                // Its files may go with it: not while Raft waits for the lock.
+                drop(current);
+                drop(older);
                 snapshot
             }
         }

@@ -362,7 +362,7 @@ impl<M: Machine> Group<M> {
     }
 
     fn close(&self) {
-        self.inner.replica.close();
+        blocking(|| self.inner.replica.close());
         self.inner.claim.lock().take();
     }
 
