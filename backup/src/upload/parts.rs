@@ -44,6 +44,22 @@ enum End {
     Lost(Failure),
 }
 
+/// Tells of a request that has passed the gate, and of its end, also if it is called off. To be dropped before its passage.
+struct InFlight<'a>(&'a Sending<'a>);
+
+impl<'a> InFlight<'a> {
+    fn begin(sending: &'a Sending<'a>) -> Self {
+        sending.events.in_flight(sending.uploader.gate.running());
+        Self(sending)
+    }
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.events.in_flight(self.0.uploader.gate.running().saturating_sub(1));
+    }
+}
+
 impl Sending<'_> {
     /// Sends the file in parts. Answers the object's ETag, and how many bytes were there already.
     pub async fn in_parts(&self) -> Result<(String, u64), BackupError> {
@@ -218,14 +234,12 @@ impl Sending<'_> {
         again: bool,
     ) -> Result<String, Failure> {
         let _passage = self.uploader.gate.pass().await;
-        self.events.in_flight(self.uploader.gate.running());
+        let _told = InFlight::begin(self);
         let header = HeaderValue::from_str(&base64(&md5)).expect("base 64 is a header value");
         let body = piece::body(slice, self.uploader.rate.clone(), Arc::clone(&self.events));
         let dress =
             |request: Request| request.header(HeaderName::from_static("content-md5"), header).body(body);
-        let sent = self.uploader.target.put_part(&self.job.key, op, again, dress).await;
-        self.events.in_flight(self.uploader.gate.running().saturating_sub(1));
-        let etag = sent?;
+        let etag = self.uploader.target.put_part(&self.job.key, op, again, dress).await?;
         if bare(&etag) != hex(&md5) {
             let said = format!("its ETag is {etag:?}, not the MD5 of what was sent");
             return Err(Failure { class: Class::BadBytes, said, unanswered: false });

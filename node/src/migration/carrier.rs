@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use flotilla_backup::{LocalFile, LocalFiles};
 use flotilla_cloud_migration::record::Record;
-use flotilla_raft_store::{Disk, File, Files, OpenMode, Pin};
+use flotilla_raft_store::{Disk, File, Files, OpenMode, Pin, blocking};
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
 use parking_lot::Mutex;
@@ -96,12 +96,14 @@ impl Carrier {
     /// Makes the folder of a migration, for this user alone, so that a power cut does not take it back.
     pub(super) fn make_folder(&self, id: u64) -> io::Result<()> {
         let (files, folder) = (self.files(), self.folder(id));
-        let _alone = self.0.making.lock();
-        if files.is_dir(&folder) {
-            return Ok(());
-        }
-        files.create_private_dir(&folder)?;
-        folder.ancestors().skip(1).take(2).try_for_each(|above| files.sync_dir(above))
+        blocking(|| {
+            let _alone = self.0.making.lock();
+            if files.is_dir(&folder) {
+                return Ok(());
+            }
+            files.create_private_dir(&folder)?;
+            folder.ancestors().skip(1).take(2).try_for_each(|above| files.sync_dir(above))
+        })
     }
 
     /// Gives a file that is whole and synced its name, durably: the groups are thawed because it is here.

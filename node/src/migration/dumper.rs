@@ -217,12 +217,12 @@ impl Dumper<'_> {
             Some(first) => same(file.index, first, &dumped).map(|()| dumped),
             None => Ok(dumped),
         });
+        let (carrier, index) = (carrier.clone(), file.index);
         if written.is_err() {
             // What is left of it now goes with the migration's folder at the latest.
-            let _ = carrier.files().remove_file(&carrier.unfinished(id, file.index));
+            let _ = blocking(move || carrier.files().remove_file(&carrier.unfinished(id, index))).await;
             return written;
         }
-        let (carrier, index) = (carrier.clone(), file.index);
         let finished = blocking(move || carrier.finish(id, index)).await;
         finished.map_err(|error| DumpTrouble::failed(gid, &error))?;
         written

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use flotilla_cloud_migration::{Failure, Options, Record, State, Target};
 use flotilla_proto::identity::stamp;
+use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
 use flotilla_proto::migration_v1::{Check, HeldGroup, PreflightResponse, WorkRequest, WorkResponse};
 use flotilla_shardctrler::api::GroupState;
-use flotilla_shardkv::api::{Answer, Query};
 use flotilla_types::NodeId;
 use futures::future::join_all;
 use tokio::time::timeout;
@@ -17,6 +17,7 @@ use super::reporter::Reporter;
 use super::target;
 use crate::hosted::Hosted;
 use crate::replicas::Replicas;
+use crate::services::status;
 
 /// How long a node may take to speak of itself.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,6 +25,8 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the target may take, all looks together.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
+/// A move is stuck if so many attempts came to nothing, the last one among them.
+const STUCK_RETRIES: u32 = 8;
 /// What a core dumps and sends in a second, for the estimate only.
 const BYTES_PER_SECOND: u64 = 100 << 20;
 
@@ -47,9 +50,9 @@ pub async fn look(
     let nodes = ask_all(replicas, known_nodes(replicas), WorkRequest::default(), ASK_TIMEOUT).await;
     let held = held(&nodes);
     checks.push(check("groups", groups(replicas, &held)));
-    checks.push(check("moves", moves(replicas)));
+    checks.push(check("moves", moves(&nodes)));
     let bytes = held.values().map(|(bytes, _)| bytes).sum();
-    checks.push(check("disks", disks(&nodes, bytes)));
+    checks.push(check("disks", disks(&nodes, &held)));
     PreflightResponse { elsewhere: None, checks, bytes, seconds: (bytes / BYTES_PER_SECOND).max(1) }
 }
 
@@ -75,7 +78,7 @@ fn known_nodes(replicas: &Replicas) -> BTreeSet<u64> {
 /// The bytes of each group, and whether somebody leads it.
 fn held(nodes: &[WorkResponse]) -> BTreeMap<u64, (u64, bool)> {
     let mut held: BTreeMap<u64, (u64, bool)> = BTreeMap::new();
-    for HeldGroup { gid, leads, bytes } in nodes.iter().flat_map(|node| &node.groups) {
+    for HeldGroup { gid, leads, bytes, .. } in nodes.iter().flat_map(|node| &node.groups) {
         let group = held.entry(*gid).or_default();
         *group = (group.0.max(*bytes), group.1 || *leads);
     }
@@ -100,50 +103,47 @@ fn groups(replicas: &Replicas, held: &BTreeMap<u64, (u64, bool)>) -> Result<(), 
     Err(no("no_leader", true, message))
 }
 
-fn moves(replicas: &Replicas) -> Result<(), Failure> {
-    let known = replicas.node().topology.now();
-    let kept =
-        known.directory.groups.iter().filter(|group| group.gid > 0 && group.state() != GroupState::TornDown);
-    let behind: Vec<String> = kept
-        .filter(|group| group.settled + 1000 < known.config.num)
-        .map(|group| group.gid.to_string())
-        .collect();
-    if behind.is_empty() {
-        return Ok(());
+/// Moves that go on are waited for; one that fails and fails would only use up the time for that.
+fn moves(nodes: &[WorkResponse]) -> Result<(), Failure> {
+    match nodes.iter().flat_map(|node| &node.groups).find(|group| !group.stuck_move.is_empty()) {
+        Some(HeldGroup { stuck_move, .. }) => {
+            Err(no("moves_stuck", true, format!("{stuck_move}; see flotilla status")))
+        }
+        None => Ok(()),
     }
-    let behind = behind.join(", ");
-    let message =
-        format!("groups {behind} are far behind with their moves and may be stuck; see flotilla status");
-    Err(no("moves_stuck", true, message))
 }
 
-/// Each node must have room for all that it may be given: in the worst case, everything, uncompressed.
-fn disks(nodes: &[WorkResponse], bytes: u64) -> Result<(), Failure> {
-    let tight = nodes.iter().filter(|node| !node.groups.is_empty() && node.disk_free_bytes < bytes);
-    let tight: Vec<String> =
-        tight.map(|node| format!("node {} has {} bytes free", node.node, node.disk_free_bytes)).collect();
+/// Each node must have room for all that it may be given: in the worst case every group that it hosts, uncompressed.
+fn disks(nodes: &[WorkResponse], held: &BTreeMap<u64, (u64, bool)>) -> Result<(), Failure> {
+    let lack = |WorkResponse { node, groups, disk_free_bytes: free, .. }: &WorkResponse| {
+        let needed: u64 = groups.iter().filter_map(|group| Some(held.get(&group.gid)?.0)).sum();
+        (*free < needed).then(|| format!("node {node} has {free} bytes free and may need {needed}"))
+    };
+    let tight: Vec<String> = nodes.iter().filter_map(lack).collect();
     if tight.is_empty() {
         return Ok(());
     }
-    let message = format!("{}; the dump needs up to {bytes} until it is sent: make room", tight.join(", "));
-    Err(no("no_space", false, message))
+    Err(no("no_space", false, format!("{}, until the dump is sent: make room", tight.join(", "))))
+}
+
+/// What preflight wants to know of a replica; none: it has no shards to speak of.
+fn held_group(replica: &ReplicaStatus) -> Option<HeldGroup> {
+    let (gid, shards) = (replica.gid, &replica.group.as_ref()?.shards);
+    let is_stuck =
+        |one: &&MoveProgress| !one.ended && one.retries >= STUCK_RETRIES && !one.last_error.is_empty();
+    let stuck =
+        replica.moves.iter().find(is_stuck).map(|MoveProgress { shard, retries, last_error, .. }| {
+            format!("shard {shard} does not get to group {gid} after {retries} attempts: {last_error}")
+        });
+    let bytes = shards.iter().map(|shard| shard.bytes).sum();
+    Some(HeldGroup { gid, leads: replica.role == "leader", bytes, stuck_move: stuck.unwrap_or_default() })
 }
 
 /// What this node says of its work.
 pub fn work(replicas: &Replicas) -> WorkResponse {
     let local = replicas.node();
-    let groups = replicas.all().into_iter().filter_map(|(id, hosted)| match hosted {
-        Hosted::Controller(_) => None,
-        Hosted::Shards(group) => {
-            let bytes = match group.read_local(Query::Status) {
-                Ok(Answer::Status(status)) => status.shards.iter().map(|shard| shard.bytes).sum(),
-                _ => 0,
-            };
-            Some(HeldGroup { gid: id.gid.get(), leads: group.is_leader(), bytes })
-        }
-    });
     WorkResponse {
-        groups: groups.collect(),
+        groups: status::report(replicas, None).replicas.iter().filter_map(held_group).collect(),
         disk_free_bytes: free_bytes(&local.options.dir),
         ..local.meters.work(local.options.node.get())
     }
@@ -196,4 +196,24 @@ async fn ask_all(
             }
         });
     join_all(asked).await.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_needs_room_for_its_own_groups_only() {
+        let node = |node, disk_free_bytes, gids: &[u64]| {
+            let groups = gids.iter().map(|gid| HeldGroup { gid: *gid, bytes: 100, ..HeldGroup::default() });
+            WorkResponse { node, disk_free_bytes, groups: groups.collect(), ..WorkResponse::default() }
+        };
+        let look = |free| {
+            let nodes = [node(1, 100, &[1]), node(2, free, &[2, 3]), node(3, 0, &[])];
+            disks(&nodes, &held(&nodes))
+        };
+        assert_eq!(look(200), Ok(()));
+        let said = "node 2 has 199 bytes free and may need 200, until the dump is sent: make room";
+        assert_eq!(look(199), Err(no("no_space", false, said)));
+    }
 }

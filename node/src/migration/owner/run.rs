@@ -224,8 +224,11 @@ impl Run {
             self.running.clear();
             self.started.clear();
             self.resting.clear();
-            self.state = Some(record.state());
-            self.owner.entered(record);
+            let is_first_look = self.state.replace(record.state()).is_none();
+            // An end that came under an earlier owner was told, and counted, by that one.
+            if !(is_first_look && record.state().is_terminal() && self.owner.epoch > 1) {
+                self.owner.entered(record);
+            }
             if record.state().is_terminal() {
                 self.alone_from = Instant::now() + LEASE;
                 let owner = self.owner.clone();
