@@ -19,7 +19,7 @@ FUZZ_SECONDS ?= 10
 SIM_MINUTES ?= 5
 NIGHT_MINUTES ?= 480
 
-.PHONY: help up down build test check check-long fuzz sim night chaos plants fmt-check clippy docs deny bench clean bootstrap bootstrap-tests bootstrap-bench
+.PHONY: help up down build test test-large check check-long fuzz sim night chaos plants fmt-check clippy docs deny bench clean bootstrap bootstrap-tests bootstrap-bench
 
 help: ## this list
 	@echo "Flotilla: make <target>"
@@ -37,6 +37,9 @@ build: bootstrap ## only build the flotilla binary
 
 test: bootstrap-tests ## the whole test suite
 	@$(ENV) scripts/progress.sh cargo test --release --workspace $(CARGO_FLAGS)
+
+test-large: bootstrap-tests ## 2 GB under writers to a real S3 server and back into another cluster, both ways there (ten minutes)
+	@$(ENV) scripts/progress.sh cargo test --release --workspace $(CARGO_FLAGS) two_gigabytes -- --ignored --nocapture --test-threads 1
 
 check: bootstrap fmt-check clippy docs deny ## the read-only gate: format, lints, docs, licences and advisories
 	@echo "check: all passed"

@@ -28,7 +28,7 @@ pub const TARGET_NODES: &[u64] = &[1, 2, 3];
 const SHARDS: u32 = 4;
 const ROWS: usize = 60;
 const ROW_BYTES: usize = 1000;
-/// The copy takes [`ROWS`] times [`ROW_BYTES`] divided by this: three seconds, and the delta two.
+/// The copy takes [`ROWS`] times [`ROW_BYTES`] divided by this: three seconds. The delta is not slowed: it lasts some forty commits.
 const BYTES_PER_SECOND: u64 = 20_000;
 /// A new leader may not have applied the last pieces yet when it says how far it is.
 const LAG_BYTES: u64 = 4 * 1024;
@@ -121,14 +121,18 @@ impl Crossing {
 
     /// Waits until the source has stopped serving the shard.
     pub async fn sealed(&self) {
-        self.cluster.wait_phase(SOURCE, self.shard, ShardPhase::Sealed).await;
+        let sealed = |view: &View| match view.phase(SOURCE, self.shard) {
+            ShardPhase::Sealed => Ok(()),
+            phase => Err(format!("it is {phase:?}")),
+        };
+        self.cluster.catch_view("the shard is sealed", sealed).await;
     }
 
     /// Waits until the target has all rows and takes what changed meanwhile.
     pub async fn at_delta(&self) {
         let shard = self.shard;
         self.cluster
-            .wait_view("the delta is under way", |view| {
+            .catch_view("the delta is under way", |view| {
                 let moving = Self::progress(view, shard).ok_or("it does not move")?;
                 if moving.step == "delta" { Ok(()) } else { Err(format!("{moving:?}")) }
             })

@@ -13,7 +13,7 @@ use rand::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -25,8 +25,8 @@ const PIECE_BYTES: usize = 16 * 1024;
 /// How many pieces may be under way in one direction of a connection; past that the sender feels it.
 const PIECES_MAX: usize = 256;
 
-/// How bad the network is.
-#[derive(Clone, Copy, Debug)]
+/// How bad the network is; by default, not at all.
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Weather {
     /// Each piece is delayed by something between nothing and this.
     pub delay_max: Duration,
@@ -42,6 +42,9 @@ struct Counters {
     bytes_sent: AtomicU64,
     cuts: AtomicU64,
     calm: AtomicBool,
+    bytes_answered: AtomicU64,
+    /// Answers beyond so many bytes wait.
+    answers_max: watch::Sender<Option<u64>>,
 }
 
 /// A proxy before one address. Dropping it cuts everything.
@@ -81,9 +84,15 @@ impl Proxy {
         self.counters.bytes_sent.load(Ordering::Relaxed)
     }
 
+    /// Once so many bytes were answered, all together, further ones wait until the weather is calm.
+    pub fn hold_answers_after(&self, bytes: u64) {
+        self.counters.answers_max.send_replace(Some(bytes));
+    }
+
     /// From now on everything passes at once.
     pub fn calm(&self) {
         self.counters.calm.store(true, Ordering::Relaxed);
+        self.counters.answers_max.send_replace(None);
     }
 }
 
@@ -152,6 +161,10 @@ impl Pump {
             self.counters.pieces.fetch_add(1, Ordering::Relaxed);
             if self.from_client {
                 self.counters.bytes_sent.fetch_add(length as u64, Ordering::Relaxed);
+            } else {
+                let before = self.counters.bytes_answered.fetch_add(length as u64, Ordering::Relaxed);
+                let mut most = self.counters.answers_max.subscribe();
+                drop(most.wait_for(|most| most.is_none_or(|most| before < most)).await);
             }
             let (delay, fate) = self.dice();
             if fate == Fate::LostBefore {

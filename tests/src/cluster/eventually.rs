@@ -5,10 +5,16 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How often to look.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Asks `probe` again and again until it answers `Ok`; past the deadline the test fails with its last reason.
-pub async fn eventually<T>(
+pub async fn eventually<T>(what: &str, within: Duration, probe: impl AsyncFnMut() -> Result<T, String>) -> T {
+    asking_every(LOOK_INTERVAL, what, within, probe).await
+}
+
+/// The same, with this much time between two looks.
+pub(super) async fn asking_every<T>(
+    interval: Duration,
     what: &str,
     within: Duration,
     mut probe: impl AsyncFnMut() -> Result<T, String>,
@@ -21,7 +27,7 @@ pub async fn eventually<T>(
             Ok(Err(reason)) => why = reason,
             Err(_) => why = format!("the last look did not end (before: {why})"),
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(interval).await;
     }
     panic!("{what}: not within {within:?}: {why}");
 }

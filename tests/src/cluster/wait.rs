@@ -6,6 +6,7 @@ use flotilla_client::Client;
 use flotilla_proto::ctrl_v1::{Directory, GroupState, ShardConfig};
 use flotilla_proto::kv_v1::ShardPhase;
 
+use super::eventually::{LOOK_INTERVAL, asking_every};
 use super::{Cluster, View, eventually};
 
 /// Long enough for a loaded machine; nothing waits that long when all is well.
@@ -13,8 +14,22 @@ pub const WITHIN: Duration = Duration::from_secs(60);
 
 impl Cluster {
     /// Waits for what `probe` finds in a look at all nodes; fails with its reason and the look.
-    pub async fn wait_view<T>(&self, what: &str, mut probe: impl FnMut(&View) -> Result<T, String>) -> T {
-        eventually(what, WITHIN, async || {
+    pub async fn wait_view<T>(&self, what: &str, probe: impl FnMut(&View) -> Result<T, String>) -> T {
+        self.viewing_every(LOOK_INTERVAL, what, probe).await
+    }
+
+    /// The same for what lasts a few commits only: looks without a rest.
+    pub async fn catch_view<T>(&self, what: &str, probe: impl FnMut(&View) -> Result<T, String>) -> T {
+        self.viewing_every(Duration::ZERO, what, probe).await
+    }
+
+    async fn viewing_every<T>(
+        &self,
+        interval: Duration,
+        what: &str,
+        mut probe: impl FnMut(&View) -> Result<T, String>,
+    ) -> T {
+        asking_every(interval, what, WITHIN, async || {
             let view = self.view().await;
             probe(&view).map_err(|why| format!("{why}\n{}", view.words()))
         })

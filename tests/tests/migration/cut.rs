@@ -8,11 +8,14 @@ use flotilla_client::{Batch, BatchResult, Client, Expected, Kind};
 use flotilla_proto::kv_v1::Code;
 use serde_json::Value;
 
-use crate::stage::{Stage, Store};
+use crate::stage::{FIVE, Stage, Store, THREE, row};
 
 const WRITERS: usize = 8;
 const ACCOUNTS: usize = 6;
 const MONEY: u64 = 100;
+/// Files go in parts, and even a small dump takes long enough for writers to meet the freeze.
+const SMALL: &[&str] = &["--multipart-bytes=1000", "--dump-bytes-per-second=1000000"];
+const LARGE: &[&str] = &["--multipart-bytes=1000"];
 
 /// What one writer knows: it counts up under a key of its own, one write at a time.
 #[derive(Debug, Default)]
@@ -90,8 +93,33 @@ async fn transfer(client: Client, seed: usize, over: &AtomicBool) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_is_one_moment_of_a_cluster_in_use() {
     let Some(store) = Store::start() else { return };
-    let stage = Stage::empty(store, 8, &[(1, &[1, 2, 3]), (2, &[1, 2, 3]), (3, &[1, 2, 3])]).await;
-    stage.fill(1000).await;
+    there_and_back(store, 1000, SMALL).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_is_one_moment_through_a_migration_store() {
+    let Some(store) = Store::start() else { return };
+    there_and_back(store.behind_migration_store(), 1000, SMALL).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes, 15 GB of disk and 8 GB of memory: make test-large"]
+async fn two_gigabytes_go_to_a_bucket_and_back() {
+    let Some(store) = Store::start() else { return };
+    there_and_back(store, 2_000_000, LARGE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes, 15 GB of disk and 8 GB of memory: make test-large"]
+async fn two_gigabytes_go_through_a_migration_store_and_back() {
+    let Some(store) = Store::start() else { return };
+    there_and_back(store.behind_migration_store(), 2_000_000, LARGE).await;
+}
+
+/// Three groups with so many rows are dumped while they are written, and come back as five, with other shards.
+async fn there_and_back(store: Store, rows: u64, options: &[&str]) {
+    let stage = Stage::empty(store, 8, THREE).await;
+    stage.fill(rows).await;
     let client = stage.cluster.client().await;
     for number in 0..ACCOUNTS {
         client.put(account(number), MONEY.to_string()).await.expect("opens an account");
@@ -104,7 +132,7 @@ async fn a_dump_is_one_moment_of_a_cluster_in_use() {
     let bankers = (0..2).map(|seed| transfer(client.clone(), seed, &over));
     let migrating = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        stage.start("cut", &["--dump-bytes-per-second=1000000"]).await;
+        stage.start("cut", options).await;
         let status = stage.over().await;
         tokio::time::sleep(Duration::from_millis(500)).await;
         over.store(true, Ordering::Relaxed);
@@ -113,16 +141,19 @@ async fn a_dump_is_one_moment_of_a_cluster_in_use() {
     let (status, heard, transfers) =
         tokio::join!(migrating, futures::future::join_all(writers), futures::future::join_all(bankers));
     assert_eq!(status["state"], "done", "{status}");
+    println!("{} bytes in {} files; freeze: {}", status["bytes_dumped"], status["files"], status["freeze"]);
     assert!(transfers.iter().all(|done| *done > 0), "no money moved: {transfers:?}");
     stage.verify("cut").await;
     let sums = stage.store.manifest("cut")["sums"].clone();
 
     let Stage { store, cluster } = stage;
     drop((cluster, client));
-    let stage = Stage::empty(store, 5, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
+    let stage = Stage::empty(store, 11, FIVE).await;
     stage.restore("cut").await.expect(0, &["the cluster serves"]);
     let found = stage.export().await;
     judge(&heard, &found);
+    let wrong = (0..rows).map(row).find(|(key, value)| found.get(key) != Some(value));
+    assert_eq!((wrong, found.len()), (None, rows as usize + WRITERS + ACCOUNTS));
     let bank: u64 =
         (0..ACCOUNTS).map(|number| found[&account(number)].parse::<u64>().expect("a number")).sum();
     assert_eq!(bank, MONEY * ACCOUNTS as u64, "money came or went");
@@ -151,7 +182,8 @@ fn judge(heard: &[Heard], found: &BTreeMap<String, String>) {
 
 /// Dumped again, the restored cluster has the same rows: keys, versions, expiries and values.
 async fn digests_equal(stage: &Stage, sums: &Value) {
-    stage.try_start("again", &["--wait"]).await.expect(0, &["done"]);
+    stage.start("again", &[]).await;
+    assert_eq!(stage.over().await["state"], "done");
     let again = stage.store.manifest("again")["sums"].clone();
     assert_eq!(again["data"], sums["data"], "the rows are others");
 }

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use flotilla_client::{Client, Kind};
 use flotilla_proto::kv_v1::Code;
-use flotilla_tests::cluster::{Cluster, key_of, shards_of};
+use flotilla_tests::cluster::{Cluster, eventually, key_of, shards_of};
 use serde_json::{Value, json};
 
 use crate::seaweed::{ACCESS_KEY, SECRET_KEY};
-use crate::stage::{Stage, Store};
+use crate::stage::{PATIENCE, Stage, Store};
 
 const START: &str = "POST /api/cloud-migration";
 const NEWEST: &str = "GET /api/cloud-migration";
@@ -41,8 +41,10 @@ async fn any_node_starts_it_and_calls_it_off() {
     for (node, state) in [(doors.third, "dump"), (doors.alone, "upload")] {
         doors.stage.start(state, LONG).await;
         doors.stage.until(state, |status| status["state"] == state).await;
+        doors.until_parts_are_in_flight(state == "upload").await;
         waits.push(doors.call_off(node, state).await);
         assert_eq!(doors.stage.over().await["paused"], false);
+        doors.until_parts_are_in_flight(false).await;
         doors.stage.assert_tidy(state).await;
     }
     doors.stage.cluster.kill9(&[doors.alone]);
@@ -104,6 +106,15 @@ impl Doors {
         assert!(is_told && status["state"] == "cancelled", "not {last}: {status}");
         assert_eq!(cluster.http(node, CANCEL, "").await, (200, "0".to_owned()), "in {state}");
         waited
+    }
+
+    /// Waits until the metrics of the node that sends group 2 say so.
+    async fn until_parts_are_in_flight(&self, some: bool) {
+        eventually("the gauge tells what is in flight", PATIENCE, async || {
+            let (_, metrics) = self.stage.cluster.http(self.alone, "GET /metrics", "").await;
+            if metrics.contains("upload_parts_in_flight 0\n") == some { Err(metrics) } else { Ok(()) }
+        })
+        .await;
     }
 
     /// Starts one that has frozen group 1 and waits for group 2, whose node is dead.

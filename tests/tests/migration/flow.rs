@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::seaweed::{ACCESS_KEY, SECRET_KEY};
-use crate::stage::{SLOW, Stage, is};
+use crate::stage::{SLOW, Stage, Store, is};
 
 /// Scenarios 1 and 20: states and progress in order; no key anywhere.
 #[tokio::test(flavor = "multi_thread")]
@@ -56,19 +56,7 @@ async fn a_cancellation_undoes_everything() {
     let Some(stage) = Stage::new().await else { return };
     stage.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["nothing to cancel"]);
     for state in ["init", "setup", "dump", "upload"] {
-        stage.start(state, SLOW).await;
-        if state != "init" {
-            stage.until(state, |status| is(status, state) || status["state"] == "upload").await;
-        }
-        stage.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
-        let began = Instant::now();
-        stage.writable_again().await;
-        assert!(began.elapsed() < Duration::from_secs(5), "writes waited {:?}", began.elapsed());
-        let over = stage.over().await;
-        assert_eq!(over["state"], "cancelled", "{over}");
-        assert_eq!(over["paused"], false, "{over}");
-        stage.assert_tidy(state).await;
-        stage.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["nothing to cancel"]);
+        cancel_in(&stage, state).await;
     }
     stage.start("move", SLOW).await;
     stage.until("frozen", |status| status["state"] == "dump").await;
@@ -78,10 +66,43 @@ async fn a_cancellation_undoes_everything() {
     stage.verify("move").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancellation_undoes_everything_at_a_migration_store() {
+    let Some(store) = Store::start() else { return };
+    cancel_in(&Stage::with(store.behind_migration_store()).await, "upload").await;
+}
+
+async fn cancel_in(stage: &Stage, state: &str) {
+    stage.start(state, SLOW).await;
+    if state == "upload" {
+        stage.until_in_parts(state).await;
+    } else if state != "init" {
+        stage.until(state, |status| is(status, state) || status["state"] == "upload").await;
+    }
+    stage.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
+    let began = Instant::now();
+    stage.writable_again().await;
+    assert!(began.elapsed() < Duration::from_secs(5), "writes waited {:?}", began.elapsed());
+    let over = stage.over().await;
+    assert_eq!(over["state"], "cancelled", "{over}");
+    assert_eq!(over["paused"], false, "{over}");
+    stage.assert_tidy(state).await;
+    stage.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["nothing to cancel"]);
+}
+
 /// Scenarios 7 and 8: whoever drives it, or dumps or sends a group, dies in every state; it goes on.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_death_does_not_end_it() {
     let Some(stage) = Stage::new().await else { return };
+    let kill_owner = async |found: &Value| {
+        let owner = [found["owner"]["node"].as_u64().expect("it is owned")];
+        stage.cluster.kill9(&owner);
+        stage.cluster.restart(&owner);
+    };
+    stage.start_held("init", kill_owner).await;
+    let over = stage.over().await;
+    assert!(over["state"] == "done" && over["owner"]["epoch"].as_u64() > Some(1), "{over}");
+    stage.verify("init").await;
     for (i, (state, owner)) in
         [("setup", true), ("dump", true), ("dump", false), ("upload", true), ("upload", false)]
             .into_iter()

@@ -4,11 +4,12 @@ use std::time::{Duration, Instant};
 
 use flotilla_client::Client;
 use flotilla_tests::cluster::binary::Run;
+use flotilla_tests::cluster::{Cluster, eventually};
 use flotilla_tests::proxy::{Proxy, Weather};
 use serde_json::{Value, json};
 
 use crate::seaweed::SECRET_KEY;
-use crate::stage::{Stage, Store};
+use crate::stage::{PATIENCE, Stage, Store};
 
 /// Where nobody listens.
 const NOWHERE: &str = "127.0.0.1:9";
@@ -50,6 +51,68 @@ async fn what_cannot_go_well_says_why() {
     };
     // A store that does not answer is asked for 13 s.
     tokio::join!(Box::pin(bad.restores_are_refused()), Box::pin(starting));
+}
+
+/// The disk fills up after the look at it. With room again, a retry arrives.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_room_for_the_dump_ends_it_and_writes_go_on() {
+    let Some(stage) = Stage::new().await else { return };
+    let fill_disks = async |_: &Value| {
+        for node in stage.cluster.nodes() {
+            let folder = stage.cluster.node(node).data().join("migration/m1");
+            std::fs::create_dir_all(&folder).expect("a folder");
+            std::os::unix::fs::symlink("/dev/full", folder.join("f000000.part")).expect("a link");
+        }
+    };
+    stage.start_held("full", fill_disks).await;
+    failed(&stage.over().await, "no_space", "dump");
+    stage.cluster.flotilla(&["put", "after", "x"]).await.expect(0, &[]);
+    stage.assert_tidy("full").await;
+    stage.cluster.flotilla(&["migration", "retry", "--wait"]).await.expect(0, &["attempt 2", "done"]);
+    stage.verify("full").await;
+}
+
+/// With `--keep-files` a retry sends the dump that failed to arrive, not the cluster as it is by then.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_sends_the_files_that_were_kept() {
+    let Some(stage) = Stage::new().await else { return };
+    let store = &stage.store;
+    stage.start("kept", &["--keep-files", "--dump-bytes-per-second=1000000"]).await;
+    stage.until("dump", |status| status["state"] == "dump").await;
+    store.write_keys("keys", "another-secret", &store.address());
+    let first = stage.until("failed", |status| status["state"] == "error").await;
+    assert_eq!(first["files_kept"], true, "{first}");
+    store.write_keys("keys", SECRET_KEY, &store.address());
+    stage.over().await;
+    stage.cluster.flotilla(&["put", "after", "x"]).await.expect(0, &[]);
+    stage.cluster.flotilla(&["migration", "retry", "--wait"]).await.expect(0, &["attempt 2", "done"]);
+    assert_eq!(stage.over().await["files_of"], first["id"]);
+    assert_eq!(store.manifest("kept")["sums"]["data"]["rows"], 8000);
+    stage.verify("kept").await;
+    stage.assert_tidy("kept").await;
+}
+
+/// A group leaves whose only node is dead: its shards get nowhere.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_that_is_stuck_is_named_first_and_not_waited_for_for_ever() {
+    let Some(store) = Store::start() else { return };
+    let stage = Stage { store, cluster: Cluster::builder().nodes(4).shards(2).start().await };
+    let (cluster, client) = (&stage.cluster, stage.cluster.client().await);
+    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[4])]).await;
+    let (url, keys) = (stage.store.url("stuck"), stage.store.keys());
+    let preflight =
+        async || cluster.flotilla(&["migration", "preflight", &url, "--credentials-file", &keys]).await;
+    preflight().await.expect(0, &["moves    ok"]);
+    cluster.kill9(&[4]);
+    cluster.leave_only(&client, &[2]).await;
+    let named = eventually("preflight names the move", PATIENCE, async || {
+        let run = preflight().await;
+        if run.out.contains("moves    NO") { Ok(run) } else { Err(run.out) }
+    });
+    named.await.expect(1, &["does not get to group 1", "group 2"]);
+    stage.start("stuck", &["--skip-preflight", "--drain-timeout-ms=1000"]).await;
+    let over = stage.over().await;
+    assert_eq!(json!([over["error"]["code"], over["paused"]]), json!(["drain_timeout", false]), "{over}");
 }
 
 /// Scenario 10: connections to the store break while everything is carried over them. (Other faults: `backup/tests/upload.rs`.)

@@ -1,16 +1,15 @@
 //! A dump comes back, whole or not at all.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use flotilla_client::{Client, ClientError};
-use flotilla_tests::cluster::Groups;
+use flotilla_tests::proxy::{Proxy, Weather};
 use serde_json::Value;
 
-use crate::stage::{FAST, PATIENCE, Stage, Store};
+use crate::seaweed::SECRET_KEY;
+use crate::stage::{FAST, FIVE, PATIENCE, Stage, Store, THREE};
 
-const THREE: Groups<'static> = &[(1, &[1, 2, 3]), (2, &[1, 2, 3]), (3, &[1, 2, 3])];
-const FIVE: Groups<'static> =
-    &[(1, &[1, 2, 3]), (2, &[1, 2, 3]), (3, &[1, 2, 3]), (4, &[1, 2, 3]), (5, &[1, 2, 3])];
 const KEYS: u64 = 12_000;
 
 /// A dump of three groups, and the cluster gone.
@@ -30,9 +29,9 @@ async fn dumped(prefix: &str) -> Option<(Store, std::collections::BTreeMap<Strin
 }
 
 /// What a client sees of one key while a restore goes on, in order, without repetitions.
-async fn watch(client: Client, key: &str, until: impl Fn() -> bool) -> Vec<&'static str> {
+async fn watch(client: Client, key: &str, until: impl Fn(&[&str]) -> bool) -> Vec<&'static str> {
     let mut seen = Vec::new();
-    while !until() {
+    while !until(&seen) {
         let word = match client.get(key.to_owned()).await {
             Ok(None) => "absent",
             Ok(Some(_)) => "there",
@@ -53,24 +52,33 @@ async fn watch(client: Client, key: &str, until: impl Fn() -> bool) -> Vec<&'sta
 async fn three_groups_come_back_as_five() {
     let Some((store, all)) = dumped("three").await else { return };
     let source = store.manifest("three")["cluster"].clone();
+    // It stands still half-way until a reader was refused and the node is dead, however fast it is.
+    let proxy = Proxy::start(store.address(), Weather::default()).await;
+    proxy.hold_answers_after(KEYS * 250);
+    store.write_keys("keys", SECRET_KEY, &proxy.address());
+    let refused = AtomicBool::new(false);
     let stage = Stage::empty(store, 11, FIVE).await;
-    let over = std::sync::atomic::AtomicBool::new(false);
+    let over = AtomicBool::new(false);
     let client = stage.cluster.client_with(Duration::from_millis(300)).await;
-    let seeing = watch(client, "key7", || over.load(std::sync::atomic::Ordering::Relaxed));
+    let seeing = watch(client, "key7", |seen| {
+        refused.store(seen.contains(&"refused"), Ordering::Relaxed);
+        over.load(Ordering::Relaxed)
+    });
     let restoring = async {
         let killing = async {
             let began = Instant::now();
-            while !stage.logs().contains("restore begun") {
+            while !refused.load(Ordering::Relaxed) || !stage.logs().contains("restore begun") {
                 assert!(began.elapsed() < PATIENCE, "the restore does not begin");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             // The first endpoint is asked first: it is the one that drives.
             stage.cluster.kill9(&[1]);
+            proxy.calm();
             tokio::time::sleep(Duration::from_millis(500)).await;
             stage.cluster.restart(&[1]);
         };
         let (run, ()) = tokio::join!(stage.restore("three"), killing);
-        over.store(true, std::sync::atomic::Ordering::Relaxed);
+        over.store(true, Ordering::Relaxed);
         run
     };
     let (run, seen) = tokio::join!(restoring, seeing);
@@ -146,10 +154,10 @@ async fn a_cluster_in_use_is_not_restored_into() {
     stage.try_start("own", FAST).await.expect(0, &["done"]);
     let before = stage.export().await;
     let client = stage.cluster.client_with(Duration::from_secs(1)).await;
-    let over = std::sync::atomic::AtomicBool::new(false);
+    let over = AtomicBool::new(false);
     let writing = async {
         let mut writes = 0;
-        while !over.load(std::sync::atomic::Ordering::Relaxed) {
+        while !over.load(Ordering::Relaxed) {
             client.put("mine", writes.to_string()).await.expect("no write is refused");
             writes += 1;
         }
@@ -157,7 +165,7 @@ async fn a_cluster_in_use_is_not_restored_into() {
     };
     let restoring = async {
         let run = stage.restore("own").await;
-        over.store(true, std::sync::atomic::Ordering::Relaxed);
+        over.store(true, Ordering::Relaxed);
         run
     };
     let (writes, run) = tokio::join!(writing, restoring);

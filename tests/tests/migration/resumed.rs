@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Duration;
 
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{Dumped, FilesRequest};
@@ -19,14 +18,22 @@ use crate::stage::{PATIENCE, Stage, Store};
 /// Scenario 7 in upload: the owner and the node that sends die at once. No more is sent again than was in flight.
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_that_arrived_are_not_sent_again() {
+    resumed(|store| store).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn parts_that_arrived_through_a_migration_store_are_not_sent_again() {
+    resumed(Store::behind_migration_store).await;
+}
+
+async fn resumed(way: fn(Store) -> Store) {
     const PART: u64 = 5 << 20;
     let Some(store) = Store::start() else { return };
     // Nothing but a counter.
-    let calm = Weather { delay_max: Duration::ZERO, cut_per_mille: 0 };
-    let proxy = Proxy::start(store.address(), calm).await;
+    let proxy = Proxy::start(store.address(), Weather::default()).await;
     store.write_keys("keys", SECRET_KEY, &proxy.address());
     // One shard, one file, five parts.
-    let stage = Stage::empty(store, 1, &[(1, &[1, 2, 3])]).await;
+    let stage = Stage::empty(way(store), 1, &[(1, &[1, 2, 3])]).await;
     stage.fill(24_000).await;
     let one_at_a_time = ["--multipart-bytes=1000000", "--part-bytes=5242880", "--parallel-parts=1"];
     let slow = ["--codec=none", "--upload-bytes-per-second=4000000"];

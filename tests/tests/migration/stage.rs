@@ -2,23 +2,30 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::OpenOptionsExt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use flotilla_tests::cluster::binary::Run;
 use flotilla_tests::cluster::{Cluster, Groups};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
 use crate::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
+use crate::store::MigrationStore;
 
 const BUCKET: &str = "dumps";
-/// Slow enough to be caught in each state, small enough for a small machine.
+/// Groups on the same three nodes.
+pub const THREE: Groups<'static> = &[(1, &[1, 2, 3]), (2, &[1, 2, 3]), (3, &[1, 2, 3])];
+pub const FIVE: Groups<'static> =
+    &[(1, &[1, 2, 3]), (2, &[1, 2, 3]), (3, &[1, 2, 3]), (4, &[1, 2, 3]), (5, &[1, 2, 3])];
+/// Slow enough to be caught in each state, small enough for a small machine. Every file goes in parts.
 pub const SLOW: &[&str] = &[
     "--dump-bytes-per-second=4000000",
-    "--upload-bytes-per-second=4000000",
+    "--upload-bytes-per-second=1000000",
     "--part-bytes=5242880",
-    "--multipart-bytes=1000000",
+    "--multipart-bytes=1000",
 ];
 /// As fast as it goes.
 pub const FAST: &[&str] = &["--wait"];
@@ -28,6 +35,10 @@ pub const PATIENCE: Duration = Duration::from_secs(90);
 pub struct Store {
     server: Arc<Seaweed>,
     own: String,
+    /// Dumps go through it, if there is one.
+    front: Option<MigrationStore>,
+    /// The names that it gave to them, by prefix.
+    names: Mutex<BTreeMap<String, String>>,
     dir: tempfile::TempDir,
 }
 
@@ -45,9 +56,20 @@ impl Store {
     fn of(server: Arc<Seaweed>) -> Self {
         static TESTS: AtomicU32 = AtomicU32::new(0);
         let own = format!("t{}", TESTS.fetch_add(1, Ordering::Relaxed));
-        let store = Self { server, own, dir: tempfile::tempdir().expect("a temporary directory") };
+        let store = Self {
+            server,
+            own,
+            front: None,
+            names: Mutex::default(),
+            dir: tempfile::tempdir().expect("a temporary directory"),
+        };
         store.write_keys("keys", SECRET_KEY, &store.address());
         store
+    }
+
+    /// The same behind a migration store, with the keys as they are now.
+    pub fn behind_migration_store(self) -> Self {
+        Self { front: Some(MigrationStore::start(&self)), ..self }
     }
 
     /// `host:port`.
@@ -69,9 +91,29 @@ impl Store {
         path.display().to_string()
     }
 
-    /// Where something of this test goes.
+    /// Where something of this test goes, in the bucket.
     pub fn url(&self, prefix: &str) -> String {
-        format!("s3://{BUCKET}/{}/{prefix}", self.own)
+        format!("s3://{BUCKET}/{}", self.path(prefix))
+    }
+
+    /// Where a migration is sent, and once it was, where its dump is asked for.
+    fn target(&self, prefix: &str) -> String {
+        match (&self.front, self.name(prefix)) {
+            (Some(front), Some(name)) => format!("{}/api/v2/migration/{name}", front.url),
+            (Some(front), None) => front.url.clone(),
+            (None, _) => self.url(prefix),
+        }
+    }
+
+    fn path(&self, prefix: &str) -> String {
+        match self.name(prefix) {
+            Some(name) => format!("{}/stores/{name}", self.own),
+            None => format!("{}/{prefix}", self.own),
+        }
+    }
+
+    fn name(&self, prefix: &str) -> Option<String> {
+        self.names.lock().expect("nobody panics with it").get(prefix).cloned()
     }
 
     /// Kills the server, which must be this test's own.
@@ -91,14 +133,14 @@ impl Store {
 
     /// An object of a dump, as the store has it.
     pub fn read(&self, prefix: &str, key: &str) -> Vec<u8> {
-        self.server.read_object(BUCKET, &format!("{}/{prefix}/{key}", self.own)).expect("the store has it")
+        self.server.read_object(BUCKET, &format!("{}/{key}", self.path(prefix))).expect("the store has it")
     }
 
     /// Changes an object behind everybody's back.
     pub fn change(&self, prefix: &str, key: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = self.read(prefix, key);
         change(&mut bytes);
-        let path = format!("{}/{prefix}/{key}", self.own);
+        let path = format!("{}/{key}", self.path(prefix));
         assert!(self.server.write_object(BUCKET, &path, &bytes), "the store takes it");
     }
 
@@ -115,9 +157,10 @@ pub struct Stage {
     pub cluster: Cluster,
 }
 
-/// Lines as `import` reads them, which do not compress.
-pub fn rows(count: u64) -> String {
-    (0..count).map(|i| format!("key{i}\t{:0>1000x}\n", i.wrapping_mul(0x9e37_79b9_7f4a_7c15))).collect()
+/// What [`Stage::fill`] writes: values of 1000 bytes that shrink to half.
+pub fn row(number: u64) -> (String, String) {
+    let mut random = SmallRng::seed_from_u64(number);
+    (format!("key{number}"), (0..125).map(|_| format!("{:08x}", random.random::<u32>())).collect())
 }
 
 impl Stage {
@@ -143,23 +186,29 @@ impl Stage {
 
     pub async fn fill(&self, count: u64) {
         let file = self.cluster.dir().join("rows.tsv");
-        std::fs::write(&file, rows(count)).expect("a temporary directory takes a file");
+        let lines: String = (0..count).map(row).map(|(key, value)| format!("{key}\t{value}\n")).collect();
+        std::fs::write(&file, lines).expect("a temporary directory takes a file");
         self.cluster.flotilla(&["import", &file.display().to_string()]).await.expect(0, &[]);
     }
 
     pub async fn start(&self, prefix: &str, more: &[&str]) {
         self.try_start(prefix, more).await.expect(0, &["started"]);
+        if self.store.front.is_some() {
+            let name = |status: &Value| status["external_id"].as_str().unwrap_or_default().to_owned();
+            let named = self.until("named by the store", |status| !name(status).is_empty()).await;
+            self.store.names.lock().expect("nobody panics with it").insert(prefix.to_owned(), name(&named));
+        }
     }
 
     pub async fn try_start(&self, prefix: &str, more: &[&str]) -> Run {
-        let (url, keys) = (self.store.url(prefix), self.store.keys());
+        let (url, keys) = (self.store.target(prefix), self.store.keys());
         let mut words = vec!["migration", "start", &url, "--credentials-file", &keys];
         words.extend(more);
         self.cluster.flotilla(&words).await
     }
 
     pub async fn restore(&self, prefix: &str) -> Run {
-        let (url, keys) = (self.store.url(prefix), self.store.keys());
+        let (url, keys) = (self.store.target(prefix), self.store.keys());
         self.cluster.flotilla(&["migration", "restore", &url, "--credentials-file", &keys]).await
     }
 
@@ -193,14 +242,13 @@ impl Stage {
 
     pub async fn over(&self) -> Value {
         self.until("over and tidied up", |status| {
-            let over = ["done", "error", "cancelled"].contains(&status["state"].as_str().unwrap_or_default());
-            over && status["cleanup_pending"] == Value::Array(Vec::new())
+            is_over(status) && status["cleanup_pending"] == Value::Array(Vec::new())
         })
         .await
     }
 
     pub async fn verify(&self, prefix: &str) {
-        let (url, keys) = (self.store.url(prefix), self.store.keys());
+        let (url, keys) = (self.store.target(prefix), self.store.keys());
         let words = ["migration", "verify", &url, "--deep", "--credentials-file", &keys];
         self.cluster.flotilla(&words).await.expect(0, &["whole"]);
     }
@@ -213,14 +261,38 @@ impl Stage {
                 std::fs::read_dir(&local).into_iter().flatten().flatten().map(|e| e.path()).collect();
             assert!(left.is_empty(), "node {node} still has {left:?}");
         }
-        let (url, keys) = (self.store.url(prefix), self.store.keys());
-        let words = ["--json", "migration", "gc", &url, "--credentials-file", &keys];
-        let gc = self.cluster.flotilla(&words).await.json();
+        let gc = self.orphans(prefix, &[]).await;
         assert_eq!(
             (&gc["objects"], &gc["uploads"]),
             (&serde_json::json!([]), &serde_json::json!([])),
             "{gc}"
         );
+    }
+
+    /// Waits until the store has an unfinished upload of this prefix.
+    pub async fn until_in_parts(&self, prefix: &str) {
+        while self.orphans(prefix, &["--no-cluster"]).await["uploads"] == serde_json::json!([]) {
+            let status = self.status().await;
+            assert!(!is_over(&status), "no upload in parts was seen: {status}");
+        }
+    }
+
+    async fn orphans(&self, prefix: &str, more: &[&str]) -> Value {
+        let (url, keys) = (self.store.url(prefix), self.store.keys());
+        let words = ["--json", "migration", "gc", &url, "--credentials-file", &keys];
+        self.cluster.flotilla(&[&words[..], more].concat()).await.json()
+    }
+
+    /// Starts one that stays in `init` until `meanwhile` is done: an operator has the lock so long.
+    pub async fn start_held(&self, prefix: &str, meanwhile: impl AsyncFnOnce(&Value)) {
+        let client = self.cluster.client().await;
+        let held = client.admin().lock("cloud-migration", "an operator", PATIENCE, PATIENCE).await;
+        let held = held.expect("nobody keeps it");
+        self.start(prefix, &[]).await;
+        let owned = self.until("owned", |status| status["owner"]["leased"] == true).await;
+        assert_eq!(owned["state"], "init", "{owned}");
+        meanwhile(&owned).await;
+        client.admin().unlock("cloud-migration", held.token).await.expect("its own");
     }
 
     /// Every key and value.
@@ -237,6 +309,10 @@ impl Stage {
     pub fn logs(&self) -> String {
         self.cluster.nodes().iter().map(|node| self.cluster.node(*node).log_text()).collect()
     }
+}
+
+fn is_over(status: &Value) -> bool {
+    ["done", "error", "cancelled"].contains(&status["state"].as_str().unwrap_or_default())
 }
 
 pub fn is(status: &Value, state: &str) -> bool {

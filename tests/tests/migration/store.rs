@@ -58,24 +58,19 @@ impl Drop for MigrationStore {
     }
 }
 
-/// Scenario 1 once more: a whole flow through a migration store, and back.
+/// Scenario 1 once more: a whole flow through a migration store, each file in one piece, and back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_store_takes_a_dump_and_gives_it_back() {
-    let Some(stage) = Stage::new().await else { return };
-    let store = MigrationStore::start(&stage.store);
-    let keys = stage.store.keys();
-    let words = ["migration", "start", &store.url, "--credentials-file", &keys, "--wait"];
-    stage.cluster.flotilla(&words).await.expect(0, &["done"]);
-    let id = stage.status().await["external_id"].as_str().expect("a name").to_owned();
-    let dump = format!("{}/api/v2/migration/{id}", store.url);
-    let verify = ["migration", "verify", &dump, "--deep", "--credentials-file", &keys];
-    stage.cluster.flotilla(&verify).await.expect(0, &["whole"]);
+    let Some(store) = Store::start() else { return };
+    let stage = Stage::with(store.behind_migration_store()).await;
+    stage.start("whole", &[]).await;
+    assert_eq!(stage.over().await["state"], "done");
+    stage.verify("whole").await;
     let all = stage.export().await;
-    let Stage { store: bucket, cluster } = stage;
+    let Stage { store, cluster } = stage;
     drop(cluster);
-    let stage = Stage::empty(bucket, 3, &[(1, &[1, 2, 3])]).await;
-    let restore = ["migration", "restore", &dump, "--credentials-file", &keys];
-    stage.cluster.flotilla(&restore).await.expect(0, &["the cluster serves"]);
+    let stage = Stage::empty(store, 3, &[(1, &[1, 2, 3])]).await;
+    stage.restore("whole").await.expect(0, &["the cluster serves"]);
     assert_eq!(stage.export().await, all);
 }
 
