@@ -59,7 +59,7 @@ pub struct Run {
 }
 
 /// One operation of one client on one key.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Operation {
     /// Who: does one operation at a time (or one batch, whose operations have their stamps in common), and never another after one
     /// of unknown outcome.
@@ -78,7 +78,7 @@ pub struct Operation {
 }
 
 /// What was asked.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Action {
     /// Read the value.
@@ -105,7 +105,7 @@ pub enum Action {
 }
 
 /// What a key must be for a swap to act.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Expected {
     /// Not there.
@@ -117,7 +117,7 @@ pub enum Expected {
 }
 
 /// What became of an operation.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     /// It was done, and this was the answer.
@@ -135,7 +135,7 @@ pub enum Outcome {
 }
 
 /// The answer to an operation that was done.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Answer {
     /// For a get: the value; none: no such key. Nothing for other actions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -172,7 +172,7 @@ pub struct Fault {
 }
 
 /// What one node said of its replicas at one moment.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct View {
     /// When it was asked; the answer came before the next line of this node.
     pub at_ns: u64,
@@ -183,7 +183,7 @@ pub struct View {
 }
 
 /// One replica, in its own words.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicaView {
     /// The group; 0: the controller.
     pub gid: u64,
@@ -227,7 +227,7 @@ pub struct ReplicaView {
 }
 
 /// A freeze in force.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct FreezeView {
     /// Its id.
     pub freeze: u64,
@@ -241,7 +241,7 @@ pub struct FreezeView {
 }
 
 /// A cloud migration, as a replica of the controller remembers it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct JobView {
     /// Its number.
     pub id: u64,
@@ -270,7 +270,7 @@ impl JobView {
 }
 
 /// One shard of a replica.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct ShardView {
     /// The shard.
     pub shard: u32,

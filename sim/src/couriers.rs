@@ -383,19 +383,12 @@ fn add(dump: &mut Dump, file: &ManifestFile, bytes: &[u8]) -> Result<(), String>
     let header = reader.header().clone();
     while let Some(block) = reader.next_block().map_err(|error| error.to_string())? {
         for row in block.rows.into_iter().filter(|row| row.kind == RowKind::Data) {
-            if dump.rows.insert(Text(row.key.clone()), (row.version, Text(row.value))).is_some() {
-                return Err(format!("{:?} is in the dump twice", row.key));
-            }
+            dump.add_row(Text(row.key), row.version, Text(row.value))?;
         }
     }
     let summary = reader.summary().ok_or("it has no end")?;
     if (summary.blake3, summary.sums, summary.length) != (file.blake3, file.sums, file.length) {
         return Err("it is not what the manifest says".to_owned());
     }
-    let counter = header.facts.counter;
-    let said = *dump.counters.entry(file.shard).or_insert(counter);
-    if said != counter {
-        return Err(format!("its shard has {counter} writes here and {said} in another file"));
-    }
-    Ok(())
+    dump.add_counter(file.shard, header.facts.counter)
 }

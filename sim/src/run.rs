@@ -328,7 +328,7 @@ fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> Outcome {
     lines.push(Line::End(End { at_ns, healed_ns, counts: counts.clone() }));
     let violations = lines.iter().filter_map(violation).collect();
     for operation in &history {
-        world.trace.note(format_args!("op {operation:?}"));
+        world.trace.note(operation);
     }
     let acked = counts.get("acked").copied().unwrap_or(0);
     Outcome { lines, violations, hash: world.trace.hash(), simulated, acked, counts }

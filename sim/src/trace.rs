@@ -1,13 +1,15 @@
 //! A running hash over everything that happens, in the order in which it happens: equal seeds must give equal hashes.
 //! Written to a file as well, two traces show the first thing that differed.
 
-use std::fmt::{self, Write as _};
+use std::fmt::Debug;
 use std::fs::File;
+use std::hash::Hash;
 use std::io::{BufWriter, Write as _};
 use std::path::Path;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use xxhash_rust::xxh3::Xxh3Default;
 
 /// What happened so far, as a hash.
 pub struct Trace {
@@ -16,7 +18,7 @@ pub struct Trace {
 }
 
 struct State {
-    hash: u64,
+    hash: Xxh3Default,
     lines: u64,
     file: Option<BufWriter<File>>,
 }
@@ -25,7 +27,7 @@ impl Trace {
     /// Nothing yet; with `file`, the lines are kept there.
     pub fn new(file: Option<&Path>) -> std::io::Result<Self> {
         let file = file.map(File::create).transpose()?.map(BufWriter::new);
-        let state = State { hash: 0xcbf2_9ce4_8422_2325, lines: 0, file };
+        let state = State { hash: Xxh3Default::new(), lines: 0, file };
         Ok(Self { started: Instant::now(), state: Mutex::new(state) })
     }
 
@@ -39,17 +41,15 @@ impl Trace {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Something happened now.
-    pub fn note(&self, what: fmt::Arguments<'_>) {
+    /// Something happened now. It is put into words only for the file: that would take longer than most of what happens.
+    pub fn note(&self, what: &(impl Hash + Debug)) {
         let at = self.now_ns();
         let mut state = self.state.lock();
         let state = &mut *state;
         state.lines += 1;
-        let mut hasher = Hasher(&mut state.hash);
-        // Hashing cannot fail.
-        let _ = writeln!(hasher, "{at} {what}");
+        (at, what).hash(&mut state.hash);
         if let Some(file) = &mut state.file {
-            let _ = writeln!(file, "{at} {what}");
+            let _ = writeln!(file, "{at} {what:?}");
         }
     }
 
@@ -59,18 +59,6 @@ impl Trace {
         if let Some(file) = &mut state.file {
             let _ = file.flush();
         }
-        (state.hash, state.lines)
-    }
-}
-
-/// FNV-1a over what is written to it.
-struct Hasher<'a>(&'a mut u64);
-
-impl fmt::Write for Hasher<'_> {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        for byte in text.bytes() {
-            *self.0 = (*self.0 ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-        }
-        Ok(())
+        (state.hash.digest(), state.lines)
     }
 }

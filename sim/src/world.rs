@@ -379,7 +379,7 @@ impl World {
     pub fn event(&self, name: &str, node: Option<u64>, detail: &str) {
         self.count(&format!("event_{name}"), 1);
         let at_ns = self.stopwatch.now_ns();
-        self.trace.note(format_args!("event {name} {node:?} {detail}"));
+        self.trace.note(&("event", name, node, detail));
         let (name, detail) = (name.to_owned(), detail.to_owned());
         self.record.put(Line::Event(Event { at_ns, name, node, gid: None, shard: None, detail }));
     }
@@ -387,7 +387,7 @@ impl World {
     /// Writes a fault down.
     pub fn fault(&self, fault: Fault) {
         self.count(&format!("fault_{}", fault.kind), 1);
-        self.trace.note(format_args!("fault {} {:?} {}", fault.kind, fault.nodes, fault.detail));
+        self.trace.note(&("fault", &fault.kind, &fault.nodes, &fault.detail));
         self.record.put(Line::Fault(fault));
     }
 
@@ -398,7 +398,7 @@ impl World {
 
     /// Something is wrong, as a checker says it.
     pub fn report(&self, violation: Violation) {
-        self.trace.note(format_args!("violation {} {}", violation.by, violation.what));
+        self.trace.note(&("violation", &violation.by, &violation.what));
         self.record.put(Line::Violation(violation));
     }
 

@@ -80,6 +80,7 @@ async fn migrations_all_the_time_and_the_last_one_is_whole() {
     let run = chaos_in(dir.path(), &[&SMALL, &LOOPBACK, &more], &variables).await;
     let said = run.expect(0, &["running"]).json();
     assert!(said["migrations"]["done"].as_u64() >= Some(1), "{said}");
+    assert!(said["verdicts"][4].as_str().is_some_and(|line| line.contains("judged as cuts")), "{said}");
     assert!(said["acknowledged"].as_u64() > Some(100), "{said}");
 }
 

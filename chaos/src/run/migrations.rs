@@ -5,7 +5,7 @@
 //! ```
 //!
 //! After everything is healed, one more must come to its end, and what it left in the store must be whole. Then nothing may be
-//! read-only or under way any more.
+//! read-only or under way any more. What was done meanwhile is read back, too ([`super::dumps`]).
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -16,13 +16,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use flotilla_checker::invariants::cut::Dump;
 use flotilla_workload::Dice;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::dumps::{self, Asked};
 use super::recorder::Recorder;
 use crate::machine::command::run;
 
@@ -73,6 +76,7 @@ struct Hand {
     url: String,
     credentials: PathBuf,
     recorder: Arc<Recorder>,
+    asked: Mutex<Vec<Asked>>,
 }
 
 /// Migrations under way.
@@ -110,14 +114,16 @@ impl Migrations {
             url: format!("s3://{}/{}", plan.store.bucket, plan.prefix),
             credentials: write_credentials(plan.folder, plan.store, here)?,
             recorder: plan.recorder,
+            asked: Mutex::default(),
         });
         let stop = CancellationToken::new();
         let task = tokio::spawn(always(hand.clone(), Dice::fork(plan.seed, 3), stop.clone()));
         Ok(Self { stop, task, hand, _forward: forward })
     }
 
-    /// Ends them, once everything is healed: a last one must be done, and be whole. Gives how many ended in which state.
-    pub async fn finish(self, patience: Duration) -> BTreeMap<String, u64> {
+    /// Ends them, once everything is healed: a last one must be done, and be whole. Gives how many ended in which state, and
+    /// dumps to be judged.
+    pub async fn finish(self, patience: Duration) -> (BTreeMap<String, u64>, Vec<Dump>) {
         self.stop.cancel();
         let mut ended = self.task.await.unwrap_or_default();
         match timeout(patience, self.hand.last()).await {
@@ -128,7 +134,7 @@ impl Migrations {
                 self.hand.recorder.violation("I9", &what);
             }
         }
-        ended
+        (ended, self.hand.read_back().await)
     }
 }
 
@@ -166,6 +172,8 @@ impl Hand {
         let until = format!("--freeze-until={freeze_until}");
         let words = ["start", &url, "--credentials-file", &file, "--skip-preflight", &until];
         let more = ["--file-bytes=1048576", "--freeze-timeout-ms=3000", "--drain-timeout-ms=10000"];
+        let asked_ns = self.recorder.stopwatch.now_ns();
+        self.asked.lock().push(Asked { url: url.clone(), asked_ns, done_ns: None });
         let begun = self.command(&[&words[..], &more[..]].concat()).await;
         let outcome = begun.as_ref().map_or_else(ToString::to_string, |_| url.clone());
         self.recorder.event("migration_started", None, &outcome);
@@ -176,6 +184,12 @@ impl Hand {
     async fn state(&self) -> Result<(String, bool)> {
         let said: Value = serde_json::from_str(&self.command(&["status"]).await?)?;
         let state = said["state"].as_str().context("a status without a state")?.to_owned();
+        // By its target: if the last start was not heard, the newest is an earlier one.
+        if state == "done"
+            && let Some(asked) = self.asked.lock().iter_mut().rfind(|asked| said["target"] == asked.url)
+        {
+            asked.done_ns.get_or_insert(self.recorder.stopwatch.now_ns());
+        }
         let tidy = said["cleanup_pending"].as_array().is_none_or(Vec::is_empty);
         let over = ["done", "error", "cancelled"].contains(&state.as_str());
         Ok((state, over && tidy))
@@ -202,6 +216,21 @@ impl Hand {
             }
             sleep(LOOK).await;
         }
+    }
+
+    /// A dump that is done and cannot be read is a violation at once.
+    async fn read_back(&self) -> Vec<Dump> {
+        let chosen = dumps::choose(&self.asked.lock());
+        let mut read = Vec::new();
+        for asked in chosen {
+            match dumps::read(&asked, &self.credentials).await {
+                Ok(dump) => read.push(dump),
+                Err(error) => {
+                    self.recorder.violation("I11", &format!("the dump at {}: {error:#}", asked.url))
+                }
+            }
+        }
+        read
     }
 
     /// Everything is healed: what is under way is called off and tidied up, one more is done, and it is whole.

@@ -9,6 +9,7 @@
 
 pub(crate) mod arena;
 mod birth;
+mod dumps;
 mod finale;
 pub(crate) mod gaps;
 pub(crate) mod migrations;
@@ -21,6 +22,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::Result;
+use flotilla_checker::invariants::cut::Dump;
 use flotilla_checker::record::{End, Line};
 use flotilla_workload::{Admins, Committed, Dice, Done, Load, Sink};
 use tokio::time::{Instant, sleep};
@@ -51,7 +53,7 @@ pub(crate) async fn run(options: &Options, able: &Able, tag: &Tag) -> Result<Out
     verdict::look_for_panics(&arena.recorder, &arena.fleet);
     // A fault that was wanted and could be done must have struck.
     let faults_min = usize::from(!choices.classes.is_empty());
-    let judged = verdict::judge(&arena.recorder, choices.shards, faults_min)?;
+    let judged = verdict::judge(&arena.recorder, choices.shards, &lived.dumps, faults_min)?;
     let service = service(options, arena, lived.healed_ns);
     arena.recorder.put(Line::End(lived.end(arena, judged.counts)));
     arena.recorder.flush()?;
@@ -75,6 +77,7 @@ struct Lived {
     done: Done,
     changes: Committed,
     migrations: BTreeMap<String, u64>,
+    dumps: Vec<Dump>,
     struck: BTreeMap<Class, u64>,
     faulty: Duration,
     healed_ns: u64,
@@ -112,15 +115,15 @@ async fn live(options: &Options, choices: &Choices, born: &Born) -> Result<Lived
         None => Committed::new(),
     };
     // While there is load: what was acknowledged meanwhile must be there afterwards.
-    let migrations = match migrations {
-        Some(migrations) => migrations.finish(options.patience).await,
-        None => BTreeMap::new(),
+    let (migrations, dumps) = match migrations {
+        Some(migrations) => Box::pin(migrations.finish(options.patience)).await,
+        None => Default::default(),
     };
     let done = load.stop().await;
     let keys = [done.keys.clone(), arena.take_keys()].concat();
     Box::pin(finale::settle(arena, site, watcher, choices.shards, keys)).await;
     let held = [*held, finale::let_go(arena, *held).await];
-    Ok(Lived { done, changes, migrations, struck, faulty, healed_ns, held })
+    Ok(Lived { done, changes, migrations, dumps, struck, faulty, healed_ns, held })
 }
 
 /// Migrations, if there is somewhere to carry the cluster to.

@@ -13,7 +13,7 @@ use flotilla_workload::{Sink, Stopwatch};
 
 /// The record of a run.
 pub(crate) struct Recorder {
-    stopwatch: Stopwatch,
+    pub stopwatch: Stopwatch,
     path: PathBuf,
     inner: Mutex<Inner>,
 }

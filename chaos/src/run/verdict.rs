@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 use flotilla_checker::invariants::Invariants;
+use flotilla_checker::invariants::cut::{self, Dump};
 use flotilla_checker::invariants::substance::{self, Floor};
 use flotilla_checker::record::{Event, Fault, Line, Operation, ReplicaView, Text, View, Violation};
 use flotilla_checker::{Limits, Verdict, Verdicts, judge_within, undecided};
@@ -19,20 +20,20 @@ const AT_A_TIME: u64 = 2_000_000;
 
 /// What a run is judged by, and how often each was looked at.
 pub(crate) struct Judged {
-    /// A to D, in a line each.
+    /// A to D, in a line each; and I11, if there were dumps.
     pub verdicts: Vec<String>,
     /// By name: `checked_I4` and the like, and `operations_decided_B`.
     pub counts: BTreeMap<String, u64>,
 }
 
 /// Judges what was recorded; what is wrong goes into the record.
-pub(crate) fn judge(recorder: &Recorder, shards: u32, faults_min: usize) -> Result<Judged> {
+pub(crate) fn judge(recorder: &Recorder, shards: u32, dumps: &[Dump], faults_min: usize) -> Result<Judged> {
     let (faults, stamped) = recorder.with_lines(sorted);
     let mut checked = compared(&stamped);
     let mut wrong = watched(stamped);
     let tally = recorder.tally();
     let parts = u32::try_from(tally.all.div_ceil(AT_A_TIME)).unwrap_or(u32::MAX);
-    let mut opinions = Opinions::on(recorder, shards, parts)?;
+    let mut opinions = Opinions::on(recorder, shards, dumps, parts)?;
     wrong.append(&mut opinions.wrong);
     wrong.extend(substance::check(&[], &faults, Floor { acknowledged: 0, faults: faults_min }));
     for violation in wrong {
@@ -43,10 +44,16 @@ pub(crate) fn judge(recorder: &Recorder, shards: u32, faults_min: usize) -> Resu
     }
     checked.extend(opinions.verdicts.iter().map(|verdict| (verdict.by, verdict.keys as u64)));
     checked.extend(["I7", "I8", "I9", "I12", "I13"].map(|by| (by, 1)));
+    checked.insert("I11", dumps.len() as u64);
     let checked = checked.into_iter().filter(|(_, count)| *count > 0);
     let mut counts: BTreeMap<_, _> = checked.map(|(by, count)| (format!("checked_{by}"), count)).collect();
     counts.extend(opinions.decided.iter().map(|(by, count)| (format!("operations_decided_{by}"), *count)));
-    Ok(Judged { verdicts: opinions.lines(tally.all), counts })
+    let mut verdicts = opinions.lines(tally.all);
+    if !dumps.is_empty() {
+        let rows: usize = dumps.iter().map(|dump| dump.rows.len()).sum();
+        verdicts.push(format!("I11: {} dumps with {rows} rows judged as cuts of the history", dumps.len()));
+    }
+    Ok(Judged { verdicts, counts })
 }
 
 /// What the four checkers make of the operations.
@@ -61,14 +68,19 @@ struct Opinions {
 }
 
 impl Opinions {
-    /// On all operations, in so many parts: no checker compares what is of different shards.
-    fn on(recorder: &Recorder, shards: u32, parts: u32) -> Result<Self> {
+    /// On all operations, in so many parts: no checker compares what is of different shards. That a dump is one
+    /// moment is so seen among the shards of each part only.
+    fn on(recorder: &Recorder, shards: u32, dumps: &[Dump], parts: u32) -> Result<Self> {
         let (parts, limits) = (parts.clamp(1, shards), Limits { shards: Some(shards), ..Limits::default() });
         let mut surroundings = recorder.with_lines(gaps::surroundings);
         let (mut all, mut read) = (Self::default(), 0);
         for part in 0..parts {
-            let shard = |operation: &Operation| shard_of_key(operation.key.bytes(), shards).get();
-            let history = recorder.operations(|operation| shard(operation) % parts == part)?;
+            let is_in_part = |key: &Text| shard_of_key(key.bytes(), shards).get() % parts == part;
+            let history = recorder.operations(|operation| is_in_part(&operation.key))?;
+            for mut dump in dumps.iter().cloned() {
+                dump.rows.retain(|key, _| is_in_part(key));
+                all.wrong.extend(cut::check(&dump, &history));
+            }
             read += history.len() as u64;
             all.add(judge_within(&history, &limits), &history);
             all.wrong.extend(gaps::unexcused(&mut surroundings, history));
@@ -240,10 +252,14 @@ mod tests {
 
     /// How many keys each checker judges, and what is wrong.
     fn judged(history: &[Operation], parts: u32) -> (Vec<usize>, BTreeSet<String>) {
+        judged_with(history, &[], parts)
+    }
+
+    fn judged_with(history: &[Operation], dumps: &[Dump], parts: u32) -> (Vec<usize>, BTreeSet<String>) {
         let path = std::env::temp_dir().join(format!("record-{}-in-{parts}", std::process::id()));
         let recorder = Recorder::create(&path, Stopwatch::start()).expect("a temporary file");
         history.iter().for_each(|operation| recorder.put(Line::Op(operation.clone())));
-        let opinions = Opinions::on(&recorder, SHARDS, parts).expect("a whole record");
+        let opinions = Opinions::on(&recorder, SHARDS, dumps, parts).expect("a whole record");
         std::fs::remove_file(&path).expect("it is ours");
         let keys = opinions.verdicts.iter().map(|verdict| verdict.keys).collect();
         (keys, opinions.wrong.into_iter().map(|violation| violation.what).collect())
@@ -261,6 +277,22 @@ mod tests {
             assert!(!whole.1.is_empty(), "{how:?}");
             assert_eq!(judged(&history, 3), whole, "{how:?}");
         }
+    }
+
+    #[test]
+    fn a_dump_that_lacks_what_was_written_before_it_is_found() {
+        let history =
+            history(1, &Shape { keys: 12, shards: SHARDS, unknown_per_mille: 0, ..Shape::default() });
+        let counters = (0..SHARDS).map(|shard| (shard, 0)).collect();
+        let first = Dump { shards: SHARDS, counters, ..Dump::default() };
+        let last = Dump { asked_ns: u64::MAX, done_ns: u64::MAX, ..first.clone() };
+        assert_eq!(
+            judged_with(&history, &[first], 2).1,
+            BTreeSet::new(),
+            "before everything it may be empty"
+        );
+        let wrong = judged_with(&history, &[last], 2).1;
+        assert!(wrong.iter().any(|what| what.contains("is not in it")), "{wrong:?}");
     }
 
     #[test]

@@ -31,6 +31,24 @@ pub struct Dump {
     pub rows: BTreeMap<Text, (u64, Text)>,
 }
 
+impl Dump {
+    /// Adds a row that was read. An error, in words: the key is there already.
+    pub fn add_row(&mut self, key: Text, version: u64, value: Text) -> Result<(), String> {
+        match self.rows.insert(key.clone(), (version, value)) {
+            Some(_) => Err(format!("{key} is in the dump twice")),
+            None => Ok(()),
+        }
+    }
+
+    /// Adds what a file says of its shard. An error, in words: another one says otherwise.
+    pub fn add_counter(&mut self, shard: u32, counter: u64) -> Result<(), String> {
+        match *self.counters.entry(shard).or_insert(counter) {
+            said if said == counter => Ok(()),
+            said => Err(format!("its shard has {counter} writes here and {said} in another file")),
+        }
+    }
+}
+
 /// Everything that is wrong with a dump.
 pub fn check(dump: &Dump, history: &[Operation]) -> Vec<Violation> {
     let sides = Sides::of(dump, history);

@@ -80,7 +80,7 @@ impl Ends {
         let arrow = if to_server { ">" } else { "<" };
         let Self { client, server, method, .. } = self;
         let (bytes, crc) = (data.len(), crc32c::crc32c(data));
-        self.net.trace.note(format_args!("{client}{arrow}{server} {method} {bytes} {crc:08x}"));
+        self.net.trace.note(&(client, arrow, server, method, bytes, crc));
         self.remember(to_server, sent_ns, Some(self.net.trace.now_ns()), bytes);
     }
 

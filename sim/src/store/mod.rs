@@ -126,7 +126,7 @@ impl SimStore {
         let what = format!("{} {}", request.method(), s3::shown(request.uri()));
         let mut answer = self.state.lock().bucket.answer(request);
         let status = answer.status().as_u16();
-        self.trace.note(format_args!("store {machine} {what} {status} {}", answer.body().len()));
+        self.trace.note(&("store", machine, &what, status, answer.body().len()));
         sleep(self.dice.millis(0, weather.slowest_ms)).await;
         if self.dice.permille(weather.lose_answer_permille) {
             return self.lost("store_lost_answers").await;

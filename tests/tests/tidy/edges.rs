@@ -62,7 +62,7 @@ fn above(room: &str) -> &'static [&'static str] {
         // Measures from outside; its random numbers are the workload's.
         "bench" => &["types", "proto", "client", "workload"],
         // Drives processes from outside, as a user would: it names no node.
-        "chaos" => &["types", "proto", "client", "checker", "workload"],
+        "chaos" => &["types", "cloud-migration", "proto", "client", "backup", "checker", "workload"],
         "cli" => &[
             "types",
             "cloud-migration",

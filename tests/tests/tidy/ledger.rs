@@ -1,35 +1,35 @@
-//! A seed that found something is run again for ever: each one of the bug ledger is in the simulation's corpus.
+//! A seed that found something is run again for ever: each one of the bug ledger is in the simulation's corpus, and the other way round.
+
+use std::collections::BTreeSet;
 
 use crate::repo::{read, root};
 
 /// The seeds in the first cells of a page's tables.
-fn seeds(page: &str) -> Vec<&str> {
+fn seeds(page: &str) -> BTreeSet<&str> {
     let cells = page.lines().filter_map(|line| line.strip_prefix("| sim seed")?.split('|').next());
     let numbers = cells.flat_map(|cell| cell.split(|c: char| !c.is_ascii_digit()));
     numbers.filter(|number| !number.is_empty()).collect()
 }
 
-fn missing<'a>(page: &'a str, corpus: &str) -> Vec<&'a str> {
+/// The seeds that only one of them has.
+fn missing<'a>(page: &'a str, corpus: &'a str) -> Vec<&'a str> {
     let known = corpus.lines().filter_map(|line| line.strip_prefix("--seed ")?.split_whitespace().next());
-    let known: Vec<&str> = known.collect();
-    seeds(page).into_iter().filter(|seed| !known.contains(seed)).collect()
+    let known: BTreeSet<&str> = known.collect();
+    known.symmetric_difference(&seeds(page)).copied().collect()
 }
 
 #[test]
-fn every_seed_of_the_ledger_is_in_the_corpus() {
+fn ledger_and_corpus_have_the_same_seeds() {
     let (page, corpus) = (root().join("wiki/Testing.md"), root().join("sim/corpus/seeds.txt"));
     let (page, corpus) = (read(&page), read(&corpus));
     assert!(seeds(&page).len() > 10, "the ledger is not where it was");
     let found = missing(&page, &corpus);
-    assert!(
-        found.is_empty(),
-        "add these to sim/corpus/seeds.txt, with the options that they need: {found:?}"
-    );
+    assert!(found.is_empty(), "these belong into both wiki/Testing.md and sim/corpus/seeds.txt: {found:?}");
 }
 
 #[test]
 fn saboteurs_are_flagged() {
     let page =
         "| found by | what |\n| sim seeds 7, 80 | it |\n| sim seed 9, no faults | 3 |\n| reading | 4 |\n";
-    assert_eq!(missing(page, "# --seed 80\n--seed 7 --calm # why\n--seed 9\n"), ["80"]);
+    assert_eq!(missing(page, "# --seed 80\n--seed 7 --calm # why\n--seed 9\n--seed 4\n"), ["4", "80"]);
 }
