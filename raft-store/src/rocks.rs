@@ -3,7 +3,7 @@
 use std::io;
 
 use flotilla_types::{EngineError, WriteBatch, WriteOp};
-use rocksdb::{DB, Env};
+use rocksdb::{DB, Env, Options};
 
 /// RocksDB's failure, as one of the bytes or one of the system.
 pub(crate) fn rocks_io(error: rocksdb::Error) -> io::Error {
@@ -57,8 +57,26 @@ pub(crate) fn rocks_batch(batch: &WriteBatch) -> rocksdb::WriteBatch {
 /// What a batch needs for a row besides its bytes, at most.
 const ROW_OVERHEAD: usize = 16;
 
+/// Tables reach the disk as they are written. All at once, they would hold up the syncs of the log for a fifth of a second.
+const BYTES_PER_SYNC: u64 = 1024 * 1024;
+
+/// What every database begins with.
+pub(crate) fn common_options() -> Options {
+    // Who writes a table waits until the disk has taken what came before. Otherwise syncs of the log would wait behind all of it.
+    let strict = Options::default().get_options_from_string("strict_bytes_per_sync=true");
+    let mut options = strict.expect("an option of RocksDB");
+    options.set_bytes_per_sync(BYTES_PER_SYNC);
+    // A reader that is the last to use some tables does not remove them itself.
+    options.set_avoid_unnecessary_blocking_io(true);
+    options.create_if_missing(true);
+    options.set_paranoid_checks(true);
+    options.set_max_background_jobs(background_jobs());
+    options.set_stats_dump_period_sec(0);
+    options
+}
+
 /// How many flushes and compactions may run at a time, over all databases of this process: RocksDB shares the threads.
-pub(crate) fn background_jobs() -> i32 {
+fn background_jobs() -> i32 {
     let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
     i32::try_from(cores).unwrap_or(i32::MAX).clamp(2, 8)
 }

@@ -5,7 +5,7 @@
 
 use rocksdb::{BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBufferManager};
 
-use crate::rocks::background_jobs;
+use crate::rocks::common_options;
 
 const WRITE_BUFFER_BYTES: usize = 32 * 1024 * 1024;
 /// Writers are stopped when so many are full. With four or more RocksDB slows them down before that, to 16 MB/s and then less and less:
@@ -15,10 +15,12 @@ const BLOCK_BYTES: usize = 16 * 1024;
 /// Rows of a moving shard come in order and meet nothing below them, and still each merge copies what is there: fewer, larger merges
 /// copy it less often.
 const LEVEL_ZERO_FILES: i32 = 8;
-/// The same while a dump comes in. Writers are slowed down at twice as many, so that none has to wait for what it left.
-const LEVEL_ZERO_LATE_FILES: i32 = 32;
-/// How much the first merged level may hold: RocksDB's default.
-const LEVEL_BASE_BYTES: usize = 256 * 1024 * 1024;
+/// The same while a dump comes in. Where a shard inherits from several, their tables overlap and stay in level zero: those are
+/// small ones.
+const LEVEL_ZERO_LATE_FILES: i32 = 96;
+/// Writers are slowed down, and stopped, at so many: later, so that none has to wait for what a restore left.
+const LEVEL_ZERO_SLOW_FILES: i32 = 128;
+const LEVEL_ZERO_STOP_FILES: i32 = 160;
 const BLOOM_BITS: f64 = 10.0;
 /// Window bits (RocksDB's default), level, strategy, no dictionary. Level 3, the default, makes blocks no smaller and takes two to three
 /// times as long, which is most of what a restore and a move cost a processor.
@@ -53,16 +55,14 @@ pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager) -> Options {
     let mut table = table_options();
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
-    let mut options = Options::default();
-    options.create_if_missing(true);
+    let mut options = common_options();
     options.set_block_based_table_factory(&table);
     options.set_write_buffer_manager(buffers);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     options.set_max_write_buffer_number(WRITE_BUFFERS);
     options.set_level_zero_file_num_compaction_trigger(LEVEL_ZERO_FILES);
-    options.set_max_bytes_for_level_base(LEVEL_BASE_BYTES as u64);
-    options.set_level_zero_slowdown_writes_trigger(2 * LEVEL_ZERO_LATE_FILES);
-    options.set_level_zero_stop_writes_trigger(3 * LEVEL_ZERO_LATE_FILES);
+    options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_SLOW_FILES);
+    options.set_level_zero_stop_writes_trigger(LEVEL_ZERO_STOP_FILES);
     // A row that is not in memory is mostly looked for in vain there: a bloom filter is cheaper than a walk.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM);
@@ -72,23 +72,14 @@ pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager) -> Options {
     options.set_bottommost_compression_type(DBCompressionType::Zstd);
     let [window_bits, level, strategy, dictionary_bytes] = BOTTOMMOST_ZSTD;
     options.set_bottommost_compression_options(window_bits, level, strategy, dictionary_bytes, true);
-    options.set_bytes_per_sync(1024 * 1024);
-    options.set_paranoid_checks(true);
-    options.set_max_background_jobs(background_jobs());
     options.set_keep_log_file_num(2);
-    options.set_stats_dump_period_sec(0);
     options
 }
 
 /// Puts merges off while rows come in bulk, or no longer: then what waits is merged in the background.
 pub(crate) fn merge_late(db: &DB, late: bool) -> Result<(), rocksdb::Error> {
     let files = if late { LEVEL_ZERO_LATE_FILES } else { LEVEL_ZERO_FILES };
-    // Level zero is merged when there are so many files, or when it is larger than the next level may be.
-    let bytes = if late { LEVEL_ZERO_LATE_FILES as usize * WRITE_BUFFER_BYTES } else { LEVEL_BASE_BYTES };
-    db.set_options(&[
-        ("level0_file_num_compaction_trigger", files.to_string().as_str()),
-        ("max_bytes_for_level_base", bytes.to_string().as_str()),
-    ])
+    db.set_options(&[("level0_file_num_compaction_trigger", &files.to_string())])
 }
 
 /// Whether a write would have to wait until background work has caught up.

@@ -135,8 +135,10 @@ impl<M: Machine> Group<M> {
 
     /// The same for a command that may bring many rows ([`Machine::part`]): then they travel as a table.
     pub async fn propose_rows(&self, command: M::Command) -> Result<M::Response, ProposeError> {
-        let Some((command, table)) = self.part(&command) else { return self.propose(command).await };
-        let mut responses = self.inner.proposals.propose_with(command, table).await?;
+        let Some((parted, table)) = self.part(&command) else { return self.propose(command).await };
+        // Its rows are not kept in memory until the commit.
+        drop(command);
+        let mut responses = self.inner.proposals.propose_with(parted, table).await?;
         responses.pop().ok_or_else(|| ProposeError::Unknown("no response".to_owned()))
     }
 

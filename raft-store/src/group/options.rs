@@ -139,7 +139,7 @@ impl Default for GroupLimits {
             snapshot_log_bytes: 32 * 1024 * 1024,
             keep_entries: 10_000,
             keep_bytes: 32 * 1024 * 1024,
-            // A table costs each replica some syncs: not for what a move sends while clients are at work.
+            // A table costs each replica some syncs: not worth it for a few rows.
             bulk_bytes_min: 512 * 1024,
         }
     }

@@ -31,6 +31,9 @@ use crate::raft_types::{Entry, LogId, Vote};
 pub(crate) const READ_BYTES: usize = 1024 * 1024;
 /// A purge of more entries than this is one range tombstone instead of many point ones.
 const POINT_DELETES_MAX: u64 = 64;
+/// So many bytes of a table bring the next snapshot as much nearer as one of an entry. The rows share its file, so a purge frees nothing,
+/// and it is applied again in no time; but each snapshot links and opens all tables there are.
+const TABLE_DISCOUNT: usize = 8;
 
 /// One replica's log. Shared by openraft's tasks.
 pub(crate) struct ReplicaLog {
@@ -165,19 +168,19 @@ impl ReplicaLog {
             done = done.hasten();
         }
         let mut rows = Vec::new();
-        let mut kept = Vec::new();
+        let (mut kept, mut appended_bytes) = (Vec::new(), 0);
         for entry in entries {
             let key = LogKey::Entry(self.id, entry.log_id.index).encode();
             let mut stored = convert::entry(&entry);
             let table = std::mem::take(&mut stored.table);
-            let mut bytes = table.len();
+            let table_bytes = table.len();
             if !table.is_empty() {
                 stored.table_crc32c = Some(crc32c::crc32c(&table));
                 rows.push(WriteOp::Put { key: self.table_key(&entry.log_id).into(), value: table });
             }
             let value = seal(&key, &stored);
-            bytes += value.len();
-            kept.push((entry, bytes));
+            appended_bytes += value.len() + table_bytes / TABLE_DISCOUNT;
+            kept.push((entry, value.len() + table_bytes));
             rows.push(WriteOp::Put { key: key.into(), value });
         }
         let mut state = self.state.lock();
@@ -187,9 +190,9 @@ impl ReplicaLog {
         {
             state.first = entry.log_id.index;
         }
+        state.appended_bytes += appended_bytes as u64;
         for (entry, bytes) in kept {
             state.last = Some(entry.log_id);
-            state.appended_bytes += bytes as u64;
             state.tail.push(entry, bytes, op);
         }
         self.submit(&mut state, rows, done);
@@ -321,7 +324,8 @@ impl ReplicaLog {
         Ok(table)
     }
 
-    /// Bytes appended since the last call of [`ReplicaLog::snapshot_done`], or since the replica was opened.
+    /// Bytes appended since the last call of [`ReplicaLog::snapshot_done`], or since the replica was opened; those of tables count
+    /// less.
     pub fn appended_bytes(&self) -> u64 {
         self.state.lock().appended_bytes
     }

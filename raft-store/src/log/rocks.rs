@@ -14,7 +14,7 @@ use super::engine::{LogEngine, Visit};
 use super::keys::LogKey;
 use super::tables::{Tables, TablesPlace, is_table};
 use super::wal;
-use crate::rocks::{background_jobs, open_patiently, rocks_batch, rocks_io};
+use crate::rocks::{common_options, open_patiently, rocks_batch, rocks_io};
 
 /// Small write buffers: only a rotated WAL is recycled, and overwriting a file syncs twice as fast as growing one.
 const WRITE_BUFFER_BYTES: usize = 16 * 1024 * 1024;
@@ -28,8 +28,6 @@ const WRITE_BUFFERS_TO_MERGE: i32 = 4;
 /// half a gigabyte. Their size alone is not to bring a merge about.
 const LEVEL_ZERO_FILES: i32 = 8;
 const LEVEL_BYTES: u64 = 8 * 1024 * 1024 * 1024;
-/// Tables reach the disk as they are written. All at once, they would hold up the syncs of the log for a fifth of a second.
-const BYTES_PER_SYNC: u64 = 1024 * 1024;
 
 /// A log database.
 pub(crate) struct RocksLog {
@@ -66,12 +64,10 @@ fn write_buffer_bytes() -> usize {
 }
 
 fn options() -> Options {
-    let mut options = Options::default();
-    options.create_if_missing(true);
+    let mut options = common_options();
     options.set_write_buffer_size(write_buffer_bytes());
     options.set_max_write_buffer_number(WRITE_BUFFERS);
     options.set_min_write_buffer_number_to_merge(WRITE_BUFFERS_TO_MERGE);
-    options.set_bytes_per_sync(BYTES_PER_SYNC);
     options.set_max_bytes_for_level_base(LEVEL_BYTES);
     options.set_level_zero_file_num_compaction_trigger(LEVEL_ZERO_FILES);
     options.set_level_zero_slowdown_writes_trigger(4 * LEVEL_ZERO_FILES);
@@ -81,12 +77,8 @@ fn options() -> Options {
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // What lives so short is not worth a processor's time, and large entries are compressed already.
     options.set_compression_type(DBCompressionType::None);
-    options.set_paranoid_checks(true);
-    options.set_max_background_jobs(background_jobs());
     options.set_keep_log_file_num(4);
-    options.set_stats_dump_period_sec(0);
-    // Who writes a table waits until the disk has taken what came before. Otherwise syncs of the log would wait behind all of it.
-    options.get_options_from_string("strict_bytes_per_sync=true").expect("an option of RocksDB")
+    options
 }
 
 impl LogEngine for RocksLog {

@@ -39,6 +39,8 @@ pub(super) struct Spread<'r> {
     heads: BTreeMap<ShardId, Head>,
     waiting: usize,
     facts: ShardFacts,
+    /// All keys of clients were read.
+    at_sessions: bool,
 }
 
 impl<'r> Spread<'r> {
@@ -60,7 +62,15 @@ impl<'r> Spread<'r> {
         if heads.values().all(|head| head.taken == u64::MAX) {
             return Ok(None);
         }
-        Ok(Some(Self { restore, index, shards, heads, waiting: 0, facts: ShardFacts::default() }))
+        Ok(Some(Self {
+            restore,
+            index,
+            shards,
+            heads,
+            waiting: 0,
+            facts: ShardFacts::default(),
+            at_sessions: false,
+        }))
     }
 
     /// Sends everything.
@@ -70,11 +80,7 @@ impl<'r> Spread<'r> {
                 Piece::Header(header) => self.facts = header.facts,
                 Piece::Rows(block) => self.rows(block).await?,
                 // Only now it is known that the file is whole.
-                Piece::End(_) => {
-                    for shard in self.heads.keys().copied().collect::<Vec<_>>() {
-                        self.send(shard, true).await?;
-                    }
-                }
+                Piece::End(_) => self.send_all(true).await?,
             }
         }
         Ok(())
@@ -82,6 +88,10 @@ impl<'r> Spread<'r> {
 
     async fn rows(&mut self, block: Block) -> Result<(), RestoreError> {
         for row in block.rows {
+            // Sessions come last, and in pieces of their own: a piece with one of them could not travel as a table.
+            if row.kind == RowKind::Session && !std::mem::replace(&mut self.at_sessions, true) {
+                self.send_all(false).await?;
+            }
             let (kind, shards): (_, Vec<ShardId>) = match row.kind {
                 RowKind::Data => (KvRowKind::Data, vec![shard_of_key(&row.key, self.shards)]),
                 RowKind::Session => (KvRowKind::Session, self.heads.keys().copied().collect()),
@@ -115,6 +125,14 @@ impl<'r> Spread<'r> {
         }
     }
 
+    async fn send_all(&mut self, last: bool) -> Result<(), RestoreError> {
+        let due = self.heads.iter().filter(|(_, head)| last || head.bytes > 0);
+        for shard in due.map(|(shard, _)| *shard).collect::<Vec<_>>() {
+            self.send(shard, last).await?;
+        }
+        Ok(())
+    }
+
     async fn send(&mut self, shard: ShardId, last: bool) -> Result<(), RestoreError> {
         let Some(head) = self.heads.get_mut(&shard) else { return Ok(()) };
         let (rows, piece, gid) = (std::mem::take(&mut head.rows), head.piece, head.gid);
@@ -135,6 +153,9 @@ impl<'r> Spread<'r> {
             floor_ms: self.facts.floor_ms,
             ..RestoreRows::default()
         };
-        self.restore.step(gid, Step::Rows(command.encode_to_vec().into())).await.map(drop)
+        let encoded = command.encode_to_vec().into();
+        // Not twice in memory while it is committed.
+        drop(command);
+        self.restore.step(gid, Step::Rows(encoded)).await.map(drop)
     }
 }
