@@ -117,6 +117,17 @@ const PER_MOVE: &[(&str, &str, MoveNumber)] = &[
     ("move_eta_milliseconds", "How much longer a move takes at its speed; 0: not known.", |one| {
         now(one, one.eta_ms)
     }),
+    (
+        "move_step",
+        "Where a move is: 1 rows, 2 sessions, 3 changes, 4 sealing; 0: nothing has arrived.",
+        |one| {
+            let step = ["rows", "sessions", "delta", "sealing"].iter().position(|step| *step == one.step);
+            now(one, step.map_or(0, |step| step as u64 + 1))
+        },
+    ),
+    ("move_failing", "1 if the last attempt of a move came to nothing; the status says why.", |one| {
+        now(one, (!one.last_error.is_empty()).into())
+    }),
     ("move_retries", "Attempts of a move that came to nothing.", |one| now(one, one.retries.into())),
     ("move_slowed_milliseconds", "How long writers waited for a move, added up.", |one| {
         now(one, one.slowed_ms)

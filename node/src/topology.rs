@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use flotilla_proto::ctrl_v1::{Directory, ShardConfig, WatchConfigResponse};
-use parking_lot::Mutex;
-use flotilla_raft_store::{blocking, Disk, OpenMode};
+use flotilla_raft_store::{Disk, OpenMode, blocking};
 use flotilla_types::NodeId;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tracing::warn;
@@ -59,7 +59,13 @@ impl Topology {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Knowledge::default(),
             Err(source) => return Err(NodeError::File { what: "read", path: file, source }),
         };
-        Ok(Self { known: Arc::new(watch::Sender::new(known)), first_hand: Arc::default(), saving: Arc::default(), disk, file })
+        Ok(Self {
+            known: Arc::new(watch::Sender::new(known)),
+            first_hand: Arc::default(),
+            saving: Arc::default(),
+            disk,
+            file,
+        })
     }
 
     /// What is known now.

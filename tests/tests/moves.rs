@@ -144,7 +144,7 @@ async fn b27_a_move_to_a_dead_group_is_cancelled() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_move_is_visible_while_it_goes_and_afterwards_and_its_speed_is_a_live_setting() {
     let builder = Cluster::builder().setting("chunk_bytes", 8_000).setting("move_bytes_per_second", 8_000);
-    let scene = Scene::set(builder, 120).await;
+    let scene = Scene::set(builder.http(), 120).await;
     scene.to_mid_copy().await;
     let shard = scene.shard;
     let going = scene
@@ -157,6 +157,13 @@ async fn a_move_is_visible_while_it_goes_and_afterwards_and_its_speed_is_a_live_
     assert!(!going.ended && going.from == 1 && going.step == "rows", "{going:?}");
     assert!(going.bytes_remaining > 10_000 && going.bytes_per_second < 100_000, "{going:?}");
     scene.cluster.flotilla(&["status"]).await.expect(0, &["copying rows"]);
+    let (_, metrics) = scene.cluster.http(scene.cluster.wait_leader(2).await, "GET /metrics", "").await;
+    for (name, value) in
+        [("step", "1\n"), ("failing", "0\n"), ("remaining_bytes", ""), ("eta_milliseconds", "")]
+    {
+        let sample = format!("flotilla_move_{name}{{gid=\"2\",shard=\"{shard}\"}} {value}");
+        assert!(metrics.contains(&sample), "no {sample} in {metrics}");
+    }
     // At its old speed it would take ten seconds and more.
     let started = std::time::Instant::now();
     scene.cluster.flotilla(&["ctl", "settings", "move-bytes-per-second=0"]).await.expect(0, &[]);

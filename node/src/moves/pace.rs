@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_proto::kv_v1::TransferPhase;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -20,7 +21,10 @@ use super::Key;
 use crate::balance::Loads;
 use crate::topology::Topology;
 
-/// How large a piece is at most while clients are at work.
+/// How large a piece of rows is at most while clients are at work: enough to travel as a table. Smaller ones go through the log, the write
+/// buffers and merges of every replica, which clients feel more than one table.
+const BUSY_ROWS_BYTES: usize = 1024 * 1024;
+/// The same for sessions and changes, which are applied one by one.
 const BUSY_CHUNK_BYTES: usize = 256 * 1024;
 /// How large one is after one that was slow: it must come before the old owner is given up as silent.
 const CAREFUL_CHUNK_BYTES: usize = 1024 * 1024;
@@ -159,8 +163,15 @@ impl Pace {
     }
 
     /// About how large the next piece may be, after one of so many bytes that took so long.
-    pub fn chunk_bytes(&self, busy: bool, last: Option<(usize, Duration)>, usual: usize) -> usize {
+    pub fn chunk_bytes(
+        &self,
+        phase: TransferPhase,
+        busy: bool,
+        last: Option<(usize, Duration)>,
+        usual: usize,
+    ) -> usize {
         usual.min(match last {
+            _ if busy && phase == TransferPhase::Rows => BUSY_ROWS_BYTES,
             _ if busy => BUSY_CHUNK_BYTES,
             Some((bytes, took)) if took <= QUICK => bytes.saturating_mul(GROWTH),
             _ => CAREFUL_CHUNK_BYTES,

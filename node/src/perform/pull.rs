@@ -132,7 +132,7 @@ impl Inner {
         {
             self.pace.rest(took).await;
         }
-        let bytes = self.pace.chunk_bytes(busy, last, self.chunk_bytes);
+        let bytes = self.pace.chunk_bytes(cursor.phase(), busy, last, self.chunk_bytes);
         self.pieces.begin(shard, bytes);
         bytes
     }

@@ -143,6 +143,27 @@ async fn b15_a_big_shard_moves_while_all_are_written() {
     cluster.finish().await;
 }
 
+/// F19.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_of_a_million_keys_moves() {
+    let cluster = Cluster::builder().shards(2).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, NEAR), (2, NEAR)]).await;
+    let shard = shards_of(&cluster.config(&client).await, 1)[0];
+    let prefix = tag_of(shard, 2);
+    let data = noise(&prefix, 1_000_000, 8);
+    for rows in data.iter().collect::<Vec<_>>().chunks(1000) {
+        let batch =
+            rows.iter().fold(Batch::new(), |batch, (key, value)| batch.put(key.to_vec(), value.to_vec()));
+        client.batch(batch).await.expect("a batch is written");
+    }
+    cluster.flotilla(&["ctl", "move", &shard.to_string(), "2", "--wait"]).await.expect(0, &[]);
+    let next = client.put(format!("next{prefix}"), "one more").await.expect("it is served");
+    assert_eq!(next.gid, 2, "--wait did not wait");
+    assert_scan(&client, &prefix, &data).await;
+    cluster.finish().await;
+}
+
 /// They write 100 000 times, ten rows in a batch.
 const WRITERS: usize = 16;
 const BATCHES: usize = 625;
