@@ -22,8 +22,6 @@ struct State {
     owed: usize,
     /// Successes since the bound last changed.
     streak: usize,
-    /// Requests under way.
-    running: usize,
 }
 
 /// A request that was let through.
@@ -36,7 +34,7 @@ impl Gate {
     /// At most so many at a time, and at least one.
     pub fn new(most: usize) -> Self {
         let most = most.max(1);
-        let state = State { most, limit: most, owed: 0, streak: 0, running: 0 };
+        let state = State { most, limit: most, owed: 0, streak: 0 };
         Self { permits: Arc::new(Semaphore::new(most)), state: Arc::new(Mutex::new(state)) }
     }
 
@@ -44,7 +42,6 @@ impl Gate {
     pub async fn pass(&self) -> Passage {
         // The semaphore is never closed; were it, nothing would be bounded and nothing would wait.
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
-        self.state.lock().running += 1;
         Passage { permit, gate: self.clone() }
     }
 
@@ -73,11 +70,6 @@ impl Gate {
         }
     }
 
-    /// How many run now.
-    pub fn running(&self) -> usize {
-        self.state.lock().running
-    }
-
     /// How many may run now.
     #[cfg(test)]
     pub fn limit(&self) -> usize {
@@ -88,7 +80,6 @@ impl Gate {
 impl Drop for Passage {
     fn drop(&mut self) {
         let mut state = self.gate.state.lock();
-        state.running -= 1;
         if state.owed > 0
             && let Some(permit) = self.permit.take()
         {
@@ -111,7 +102,7 @@ mod tests {
     async fn it_shrinks_under_load_and_grows_back() {
         let gate = Gate::new(8);
         let inside = fill(&gate);
-        assert_eq!((inside.len(), gate.running()), (8, 8));
+        assert_eq!(inside.len(), 8);
         gate.shrink();
         gate.shrink();
         assert_eq!(gate.limit(), 2);
@@ -123,7 +114,6 @@ mod tests {
         assert_eq!((gate.limit(), fill(&gate).len()), (1, 1));
         (0..100).for_each(|_| gate.grow());
         assert_eq!((gate.limit(), fill(&gate).len()), (8, 8));
-        assert_eq!(gate.running(), 0);
     }
 
     #[tokio::test]

@@ -30,6 +30,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use flotilla_cloud_migration::dump::Digest;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::BackupError;
@@ -81,6 +82,8 @@ pub struct Uploader {
     target: Target,
     limits: Limits,
     gate: Gate,
+    /// Requests that have passed it.
+    in_flight: Arc<Mutex<usize>>,
     rate: RateLimit,
     files: Arc<dyn LocalFiles>,
 }
@@ -133,7 +136,7 @@ impl Uploader {
     pub fn new(target: Target, limits: Limits) -> Self {
         let gate = Gate::new(limits.parallel_parts);
         let rate = RateLimit::new(limits.bytes_per_second);
-        Self { target, limits, gate, rate, files: Arc::new(SystemFiles) }
+        Self { target, limits, gate, in_flight: Arc::default(), rate, files: Arc::new(SystemFiles) }
     }
 
     /// The same, for files that lie elsewhere than with the operating system.

@@ -44,19 +44,23 @@ enum End {
     Lost(Failure),
 }
 
-/// Tells of a request that has passed the gate, and of its end, also if it is called off. To be dropped before its passage.
+/// Tells of a request that has passed the gate, and of its end, also if it is called off. Told under the lock: the last word is true.
 struct InFlight<'a>(&'a Sending<'a>);
 
 impl<'a> InFlight<'a> {
     fn begin(sending: &'a Sending<'a>) -> Self {
-        sending.events.in_flight(sending.uploader.gate.running());
+        let mut requests = sending.uploader.in_flight.lock();
+        *requests += 1;
+        sending.events.in_flight(*requests);
         Self(sending)
     }
 }
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.0.events.in_flight(self.0.uploader.gate.running().saturating_sub(1));
+        let mut requests = self.0.uploader.in_flight.lock();
+        *requests -= 1;
+        self.0.events.in_flight(*requests);
     }
 }
 

@@ -8,7 +8,7 @@ use flotilla_proto::identity::stamp;
 use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
 use flotilla_proto::migration_v1::{Check, HeldGroup, PreflightResponse, WorkRequest, WorkResponse};
 use flotilla_shardctrler::api::GroupState;
-use flotilla_types::NodeId;
+use flotilla_types::{ConfigNum, GroupId, NodeId, ShardId};
 use futures::future::join_all;
 use tokio::time::timeout;
 
@@ -16,6 +16,7 @@ use super::dumper;
 use super::reporter::Reporter;
 use super::target;
 use crate::hosted::Hosted;
+use crate::moves::{Key, Moves};
 use crate::replicas::Replicas;
 use crate::services::status;
 
@@ -25,8 +26,8 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the target may take, all looks together.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
-/// A move is stuck if so many attempts came to nothing, the last one among them.
-const STUCK_RETRIES: u32 = 8;
+/// A move is stuck if so many attempts in a row came to nothing.
+const STUCK_FAILURES: u32 = 8;
 /// What a core dumps and sends in a second, for the estimate only.
 const BYTES_PER_SECOND: u64 = 100 << 20;
 
@@ -127,10 +128,12 @@ fn disks(nodes: &[WorkResponse], held: &BTreeMap<u64, (u64, bool)>) -> Result<()
 }
 
 /// What preflight wants to know of a replica; none: it has no shards to speak of.
-fn held_group(replica: &ReplicaStatus) -> Option<HeldGroup> {
+fn held_group(replica: &ReplicaStatus, moves: &Moves) -> Option<HeldGroup> {
     let (gid, shards) = (replica.gid, &replica.group.as_ref()?.shards);
-    let is_stuck =
-        |one: &&MoveProgress| !one.ended && one.retries >= STUCK_RETRIES && !one.last_error.is_empty();
+    let is_stuck = |one: &&MoveProgress| {
+        let key = Key { gid: GroupId(gid), config: ConfigNum(one.config), shard: ShardId(one.shard) };
+        moves.failures(key) >= STUCK_FAILURES
+    };
     let stuck =
         replica.moves.iter().find(is_stuck).map(|MoveProgress { shard, retries, last_error, .. }| {
             format!("shard {shard} does not get to group {gid} after {retries} attempts: {last_error}")
@@ -141,9 +144,9 @@ fn held_group(replica: &ReplicaStatus) -> Option<HeldGroup> {
 
 /// What this node says of its work.
 pub fn work(replicas: &Replicas) -> WorkResponse {
-    let local = replicas.node();
+    let (local, hosted) = (replicas.node(), status::report(replicas, None).replicas);
     WorkResponse {
-        groups: status::report(replicas, None).replicas.iter().filter_map(held_group).collect(),
+        groups: hosted.iter().filter_map(|replica| held_group(replica, &local.moves)).collect(),
         disk_free_bytes: free_bytes(&local.options.dir),
         ..local.meters.work(local.options.node.get())
     }

@@ -36,6 +36,8 @@ struct Entry {
     sealing: Option<Instant>,
     /// The last piece is here, and about to be committed.
     complete: bool,
+    /// Attempts that came to nothing since the last piece arrived.
+    failures: u32,
 }
 
 impl Entry {
@@ -49,6 +51,7 @@ impl Entry {
             speed: None,
             sealing: None,
             complete: false,
+            failures: 0,
         }
     }
 
@@ -99,6 +102,7 @@ impl Moves {
         entry.progress.bytes_remaining = chunk.remaining_bytes;
         entry.reckon(bytes);
         entry.progress.last_error.clear();
+        entry.failures = 0;
         entry.complete = chunk.last.is_some();
         if entry.sealing.is_none() {
             step(chunk).clone_into(&mut entry.progress.step);
@@ -138,7 +142,13 @@ impl Moves {
         let mut entries = self.entries.lock();
         let entry = entries.entry(key).or_insert_with(|| Entry::new(key, now_ms));
         entry.progress.retries = entry.progress.retries.saturating_add(1);
+        entry.failures = entry.failures.saturating_add(1);
         error.clone_into(&mut entry.progress.last_error);
+    }
+
+    /// How many attempts in a row came to nothing, until now; 0 also if it is over.
+    pub fn failures(&self, key: Key) -> u32 {
+        self.entries.lock().get(&key).map_or(0, |entry| entry.failures)
     }
 
     /// The moves into one group, those that ended first. What this node once drove and another one has finished since is

@@ -13,7 +13,7 @@ use flotilla_proto::restore_v1::{Page, Place, StepRequest, StepResponse};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
 use tokio::time::{sleep, timeout};
 
-use super::spread::Spread;
+use super::spread::{CUTS, Spread};
 use super::{Pieces, RestoreError};
 use crate::migration::reporter::{Reporter, Unreported};
 use crate::peers::Asked;
@@ -297,10 +297,11 @@ async fn config_since(replicas: &Replicas, num: u64) -> Result<ShardConfig, Rest
     Ok(config.map_err(|_| Failure("the node stops".to_owned()))?)
 }
 
-/// From the manifest, so that whoever restores the same dump means the same restore.
+/// From the manifest, so that whoever restores the same dump in the same pieces means the same restore.
 fn id_of(manifest: &Manifest) -> u64 {
     let mut hasher = FileHasher::default();
     hasher.update(&manifest.to_json());
+    hasher.update(&[CUTS]);
     let digest = hasher.digest().0;
     digest[..8].iter().fold(0, |number: u64, byte| number << 8 | u64::from(*byte)).max(1)
 }

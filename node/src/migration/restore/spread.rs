@@ -16,6 +16,8 @@ use prost::Message;
 use super::groups::Restore;
 use super::{Pieces, RestoreError};
 
+/// Grows whenever pieces are cut otherwise. Shards count pieces, so no software may go on with a restore that other cuts began.
+pub(super) const CUTS: u8 = 2;
 /// About how many bytes of rows go to a shard in one command.
 const PIECE_BYTES: usize = 2 << 20;
 /// How many bytes of rows of one file wait at most, over all the shards they go to.
