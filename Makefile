@@ -38,7 +38,7 @@ build: bootstrap ## only build the flotilla binary
 test: bootstrap-tests ## the whole test suite
 	@$(ENV) scripts/progress.sh cargo test --release --workspace $(CARGO_FLAGS)
 
-test-large: bootstrap-tests ## 2 GB under writers to a real S3 server and back into another cluster, both ways there (ten minutes)
+test-large: bootstrap-tests ## 2 GB under writers to a real S3 server and back into another cluster, both ways there (long)
 	@$(ENV) scripts/progress.sh cargo test --release --workspace $(CARGO_FLAGS) two_gigabytes -- --ignored --nocapture --test-threads 1
 
 check: bootstrap fmt-check clippy docs deny ## the read-only gate: format, lints, docs, licences and advisories
