@@ -22,6 +22,8 @@ use crate::values::{ChangeRow, DataRow, SessionRow, sound};
 const ROW_OVERHEAD_BYTES: usize = 12;
 /// How many further change rows are counted to say what remains.
 const LOOK_AHEAD_ROWS: usize = 4096;
+/// To install more than this, row by row, takes longer than to commit another piece.
+const LONG_PIECE_BYTES: usize = 64 * 1024;
 
 /// `Query::Transfer`.
 pub(crate) struct Ask {
@@ -110,7 +112,13 @@ impl Cutter<'_> {
             next.rounds = u32::MAX;
         }
         let last = self.moving.sealed && remaining == 0;
+        let remaining = remaining.max(self.expected());
         Ok(self.chunk(cursor, next, remaining, last))
+    }
+
+    // While a long piece is installed, writers may change as much again. Were the seal to follow at once, they would wait for all of that.
+    fn expected(&self) -> u64 {
+        if !self.moving.sealed && self.bytes > LONG_PIECE_BYTES { self.bytes as u64 } else { 0 }
     }
 
     // Adds rows of one table from `key` on. Gives the first key that did not fit.
@@ -124,7 +132,18 @@ impl Cutter<'_> {
             }
             self.add(kind, key, Some(value));
         }
-        Ok(None)
+        Ok(if kind == RowKind::Data { self.keep_back() } else { None })
+    }
+
+    // Only a piece that ends among the data rows can travel as a table, so a long one leaves the last row to the next. Gives its key.
+    fn keep_back(&mut self) -> Option<Bytes> {
+        let last = self.piece.last()?;
+        let without = self.bytes - size(&last.key, last.value.as_ref());
+        if without <= LONG_PIECE_BYTES {
+            return None;
+        }
+        self.bytes = without;
+        self.piece.pop().map(|row| row.key)
     }
 
     // A round is over when the copy has passed all that had changed when it began, in however many pieces. It counts if it was not a

@@ -22,6 +22,8 @@ struct Chase {
     /// Rounds of them that were hardly smaller than the one before, and the first.
     rounds: u32,
     remaining_bytes: u64,
+    /// How many rows each piece had, and whether it could travel as a table.
+    all: Vec<(usize, bool)>,
 }
 
 // Applies commands together, as a busy group does.
@@ -49,7 +51,7 @@ fn writes(numbers: std::ops::Range<u64>, keys: u64) -> impl Iterator<Item = Kind
     })
 }
 
-fn chase(keys: u64, writes_per_piece: u64) -> Chase {
+fn chase(keys: u64, writes_per_piece: u64, bytes_max: usize) -> Chase {
     let replica = |gid| Replica::new(Options::new(GroupId(gid), ConfigNum(1), 1));
     let (mut source, mut target) = (replica(1), replica(2));
     let config = |num, gid| Kind::Adopt(ShardConfig { num, shards: vec![gid] });
@@ -58,6 +60,7 @@ fn chase(keys: u64, writes_per_piece: u64) -> Chase {
     apply(&mut source, [config(2, 2)]);
     apply(&mut target, [config(1, 1), config(2, 2)]);
     let (mut written, mut pieces, mut remaining_bytes) = (keys, 0, 0);
+    let mut all = Vec::new();
     loop {
         let actions = target.kv.actions();
         let pull = actions.iter().find_map(|action| match action {
@@ -66,15 +69,17 @@ fn chase(keys: u64, writes_per_piece: u64) -> Chase {
         });
         let (shard, config, cursor, seal) = pull.expect("the shard is on its way");
         if seal {
-            return Chase { pieces, rounds: cursor.rounds, remaining_bytes };
+            return Chase { pieces, rounds: cursor.rounds, remaining_bytes, all };
         }
         pieces += u32::from(cursor.phase() == TransferPhase::Delta);
         assert!(pieces < 1000, "it does not end");
         let cursor = Some(cursor.clone());
-        let query = Query::Transfer { shard, config, cursor, seal, bytes_max: PIECE_BYTES };
+        let query = Query::Transfer { shard, config, cursor, seal, bytes_max };
         let Answer::Transfer(TransferAnswer::Chunk(chunk)) = source.query(query) else { panic!("no piece") };
         remaining_bytes = chunk.remaining_bytes;
-        apply(&mut target, [Kind::InsertShards(chunk)]);
+        let (rows, insert) = (chunk.rows.len(), Command { kind: Some(Kind::InsertShards(chunk)) });
+        all.push((rows, target.kv.part(&insert, 1).is_some()));
+        apply(&mut target, insert.kind);
         apply(&mut source, writes(written..written + writes_per_piece, keys));
         written += writes_per_piece;
     }
@@ -82,7 +87,7 @@ fn chase(keys: u64, writes_per_piece: u64) -> Chase {
 
 #[test]
 fn a_copy_that_is_faster_than_the_writers_catches_up_with_them() {
-    let Chase { pieces, rounds, remaining_bytes } = chase(4000, 15);
+    let Chase { pieces, rounds, remaining_bytes, .. } = chase(4000, 15, PIECE_BYTES);
     assert!(pieces > 64, "only {pieces} pieces of changes: there was nothing to chase");
     assert_eq!(rounds, 1, "only the first: nobody is slowed");
     assert!(remaining_bytes <= 64 * 1024, "{remaining_bytes} bytes are left for the pause");
@@ -90,7 +95,20 @@ fn a_copy_that_is_faster_than_the_writers_catches_up_with_them() {
 
 #[test]
 fn a_copy_that_is_slower_than_the_writers_ends_after_some_rounds() {
-    let Chase { pieces, rounds, remaining_bytes } = chase(2000, 60);
+    let Chase { pieces, rounds, remaining_bytes, .. } = chase(2000, 60, PIECE_BYTES);
     assert_eq!(rounds, 7, "after {pieces} pieces");
     assert!(remaining_bytes > 64 * 1024, "{remaining_bytes} bytes: they were caught up with");
+}
+
+#[test]
+fn the_last_long_piece_of_rows_is_a_table_too() {
+    // The second has the last row, and the one session.
+    assert_eq!(chase(2000, 0, 1 << 20).all, [(1999, true), (2, false)]);
+}
+
+#[test]
+fn the_seal_follows_a_short_piece() {
+    // What was written while the rows were copied fits into one long piece.
+    let Chase { all, .. } = chase(16_000, 100, 256 << 10);
+    assert!(matches!(all[..], [.., (600.., false), (..=101, false)]), "{all:?}");
 }
