@@ -283,8 +283,12 @@ impl DataEngine for RocksData {
     }
 
     fn prepare_snapshot(&self) {
+        let takes_long = self.rows.carrying.is_locked() || {
+            let recent = self.rows.recent.read();
+            recent.leaving.is_some() || recent.rows.bytes() > *RECENT_BYTES.start()
+        };
         // What fails here fails again in the snapshot, and there somebody hears it.
-        let _ = self.rows.settle();
+        let _ = if takes_long { blocking(|| self.rows.settle()) } else { self.rows.settle() };
     }
 
     fn survey(&self) -> Box<dyn Reader + '_> {

@@ -9,6 +9,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use flotilla_types::{WriteBatch, WriteOp};
@@ -21,6 +22,8 @@ const DIR: &str = "tables";
 /// What is being written.
 const UNFINISHED: &str = "unfinished";
 const SUFFIX: &str = ".sst";
+/// The extension of what is being removed.
+const OUTDATED: &str = "outdated";
 
 /// Where the tables of a node's log are: known once the log is open. Cheap to clone.
 #[derive(Clone, Default)]
@@ -39,6 +42,8 @@ pub(crate) struct Tables {
     fsync: bool,
     /// Every table's key and how many bytes it has.
     bytes: Mutex<BTreeMap<Bytes, u64>>,
+    /// The last thread that removes files. It ends after those before it.
+    remover: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Tables {
@@ -60,7 +65,7 @@ impl Tables {
             }
         }
         place.0.lock().clone_from(&dir);
-        Ok(Self { dir, fsync, bytes: Mutex::new(bytes) })
+        Ok(Self { dir, fsync, bytes: Mutex::new(bytes), remover: Mutex::default() })
     }
 
     /// The table under this key.
@@ -130,17 +135,41 @@ impl Tables {
     }
 
     /// Removes tables without entries. What cannot be removed now goes at the next start.
+    ///
+    /// Here they only lose their names. To free their space may take a millisecond a megabyte, and every group waits for the log.
     pub fn remove(&self, keys: BTreeSet<Bytes>) {
-        for key in keys {
-            self.bytes.lock().remove(&key);
-            let removed = fs::remove_file(self.dir.join(file_name(&key)));
-            if let Err(error) = removed.or_else(|error| match error.kind() {
-                io::ErrorKind::NotFound => Ok(()),
-                _ => Err(error),
-            }) {
-                tracing::warn!(%error, "cannot remove a table of the log, the next start will");
-            }
+        if keys.is_empty() {
+            return;
         }
+        let set_aside = |key: Bytes| {
+            self.bytes.lock().remove(&key);
+            let path = self.dir.join(file_name(&key));
+            let aside = path.with_extension(OUTDATED);
+            complain(fs::rename(&path, &aside));
+            aside
+        };
+        let files: Vec<PathBuf> = keys.into_iter().map(set_aside).collect();
+        let mut remover = self.remover.lock();
+        let before = remover.take();
+        let started = std::thread::Builder::new().name("flotilla-tables".to_owned()).spawn(move || {
+            drop(before.map(JoinHandle::join));
+            files.iter().map(fs::remove_file).for_each(complain);
+        });
+        complain(started.map(|thread| *remover = Some(thread)));
+    }
+}
+
+impl Drop for Tables {
+    fn drop(&mut self) {
+        drop(self.remover.get_mut().take().map(JoinHandle::join));
+    }
+}
+
+fn complain(removed: io::Result<()>) {
+    if let Err(error) = removed
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, "cannot remove a table of the log, the next start will");
     }
 }
 
@@ -209,6 +238,7 @@ mod tests {
         assert_eq!(all(&tables), [None, None, Some(Bytes::from("third")), None]);
         assert_eq!(fs::read(&linked).expect("it stays"), b"again", "what was taken over never changes");
         drop(tables);
+        assert_eq!(fs::read_dir(dir.path().join(DIR)).expect("list").count(), 1, "the others are gone");
         fs::write(dir.path().join(DIR).join(UNFINISHED), "half").expect("write");
         let tables = open(&[3]);
         assert_eq!((all(&tables)[2].is_some(), tables.bytes()), (true, 5));
