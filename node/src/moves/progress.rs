@@ -16,6 +16,13 @@ const ENDED_MAX: usize = 64;
 /// The speed shown is that of about so long.
 const SPEED_WINDOW: Duration = Duration::from_secs(3);
 
+const ROWS: &str = "rows";
+const SESSIONS: &str = "sessions";
+const DELTA: &str = "delta";
+const SEALING: &str = "sealing";
+/// The steps of a move that is under way, in their order.
+pub const STEPS: [&str; 4] = [ROWS, SESSIONS, DELTA, SEALING];
+
 /// Which move.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Key {
@@ -87,7 +94,7 @@ impl Moves {
         entry.progress.from = from.get();
         if seal {
             entry.sealing.get_or_insert_with(Instant::now);
-            "sealing".clone_into(&mut entry.progress.step);
+            SEALING.clone_into(&mut entry.progress.step);
         }
         if entries.len() > REMEMBERED_MAX {
             entries.pop_first();
@@ -166,9 +173,9 @@ impl Moves {
 
 fn step(chunk: &Chunk) -> &'static str {
     match chunk.next.as_ref().map(|next| next.phase()) {
-        Some(TransferPhase::Rows) => "rows",
-        Some(TransferPhase::Sessions) => "sessions",
-        Some(TransferPhase::Delta) | None => "delta",
+        Some(TransferPhase::Rows) => ROWS,
+        Some(TransferPhase::Sessions) => SESSIONS,
+        Some(TransferPhase::Delta) | None => DELTA,
     }
 }
 
