@@ -14,7 +14,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(&files, ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    let mut config = tonic_prost_build::configure().bytes(".").btree_map(".").build_transport(false);
+    let mut config = tonic_prost_build::configure()
+        .bytes(".")
+        .btree_map(".")
+        .build_transport(false)
+        .codec_path("crate::codec::ReservingCodec");
     for (message, path) in EXTERN {
         config = config.extern_path(*message, *path);
     }

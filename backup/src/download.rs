@@ -12,9 +12,9 @@ use crate::error::BackupError;
 use crate::target::Target;
 
 /// Pieces that wait for the reader, so that neither side waits for the other. Where they come fast each has up to 400 KiB.
-const PIECES: usize = 4;
+const PIECES: usize = 2;
 /// Blocks that wait for whoever takes them: about one megabyte each, and one more is being read meanwhile.
-const BLOCKS: usize = 2;
+const BLOCKS: usize = 1;
 
 /// What comes out of a file, in order.
 #[derive(Debug)]
@@ -58,7 +58,9 @@ impl Target {
             let whole = decode_at_once(bytes_from, file, pieces_to);
             tokio::spawn(stop.clone().run_until_cancelled_owned(whole));
         } else {
-            tokio::task::spawn_blocking(move || {
+            // Not one of the runtime's threads: those take turns at everything, and each would keep memory for everything.
+            let (failure_to, key) = (pieces_to.clone(), file.key.clone());
+            let started = std::thread::Builder::new().name("flotilla-dump".to_owned()).spawn(move || {
                 let bytes = Bytewise { pieces: bytes_from, left: Bytes::new() };
                 let mut emit = |piece| pieces_to.blocking_send(Ok(piece)).map_err(|_| BackupError::Cancelled);
                 if let Err(error) = decode(bytes, &file, &mut emit) {
@@ -66,6 +68,9 @@ impl Target {
                     let _ = pieces_to.blocking_send(Err(error));
                 }
             });
+            if let Err(source) = started {
+                let _ = failure_to.try_send(Err(BackupError::Local { path: key.into(), source }));
+            }
         }
         Incoming { pieces, _stop: stop.drop_guard() }
     }

@@ -11,6 +11,7 @@
 //! * [`cursor`]: the opaque cursor of a scan, the one corner that uses bincode.
 
 mod accept;
+mod codec;
 pub mod cursor;
 pub mod env;
 pub mod faults;

@@ -22,6 +22,8 @@ pub(super) const CUTS: u8 = 2;
 const PIECE_BYTES: usize = 2 << 20;
 /// How many bytes of rows of one file wait at most, over all the shards they go to.
 const WAITING_BYTES_MAX: usize = 8 << 20;
+/// Room for the row that fills a piece, as a rule, and for the rest of its command.
+const SPARE_BYTES: usize = 32 << 10;
 
 /// What goes to one shard here: which piece is being filled.
 struct Head {
@@ -29,7 +31,8 @@ struct Head {
     /// Pieces below this one are there.
     taken: u64,
     piece: u64,
-    rows: Vec<Row>,
+    /// Its rows, encoded: they keep no block of the file in memory. Messages one after the other are read as one.
+    encoded: Vec<u8>,
     bytes: usize,
 }
 
@@ -59,7 +62,7 @@ impl<'r> Spread<'r> {
             let gid = config.owner(shard);
             let place = restore.place(gid, index, shard).await?;
             let taken = if place.whole || place.published { u64::MAX } else { place.pieces };
-            heads.insert(shard, Head { gid, taken, piece: 0, rows: Vec::new(), bytes: 0 });
+            heads.insert(shard, Head { gid, taken, piece: 0, encoded: Vec::new(), bytes: 0 });
         }
         if heads.values().all(|head| head.taken == u64::MAX) {
             return Ok(None);
@@ -109,12 +112,16 @@ impl<'r> Spread<'r> {
 
     // What is there already is counted like the rest, so that the cuts fall where they fell before.
     async fn add(&mut self, shard: ShardId, row: Row) -> Result<(), RestoreError> {
+        let room = (PIECE_BYTES + SPARE_BYTES).min(WAITING_BYTES_MAX / self.heads.len());
         let Some(head) = self.heads.get_mut(&shard) else { return Ok(()) };
         let bytes = row.key.len() + row.value.as_ref().map_or(0, bytes::Bytes::len) + 16;
         head.bytes += bytes;
         self.waiting += bytes;
         if head.piece >= head.taken {
-            head.rows.push(row);
+            if head.encoded.is_empty() && !self.at_sessions {
+                head.encoded.reserve(room);
+            }
+            RestoreRows { rows: vec![row], ..RestoreRows::default() }.encode_raw(&mut head.encoded);
         }
         if head.bytes >= PIECE_BYTES {
             self.send(shard, false).await
@@ -137,7 +144,7 @@ impl<'r> Spread<'r> {
 
     async fn send(&mut self, shard: ShardId, last: bool) -> Result<(), RestoreError> {
         let Some(head) = self.heads.get_mut(&shard) else { return Ok(()) };
-        let (rows, piece, gid) = (std::mem::take(&mut head.rows), head.piece, head.gid);
+        let (mut encoded, piece, gid) = (std::mem::take(&mut head.encoded), head.piece, head.gid);
         self.waiting -= head.bytes;
         (head.bytes, head.piece) = (0, piece + 1);
         if piece < head.taken {
@@ -149,15 +156,12 @@ impl<'r> Spread<'r> {
             file: self.index,
             piece,
             last,
-            rows,
             counter: self.facts.counter,
             time_ms: self.facts.time_ms,
             floor_ms: self.facts.floor_ms,
             ..RestoreRows::default()
         };
-        let encoded = command.encode_to_vec().into();
-        // Not twice in memory while it is committed.
-        drop(command);
-        self.restore.step(gid, Step::Rows(encoded)).await.map(drop)
+        command.encode_raw(&mut encoded);
+        self.restore.step(gid, Step::Rows(encoded.into())).await.map(drop)
     }
 }

@@ -1,0 +1,45 @@
+//! Protobuf for tonic, with room made before a message is written.
+//!
+//! tonic's own encoder lets its buffer grow. A checksum that follows megabytes of rows then doubles the buffer, and copies them all.
+
+use std::marker::PhantomData;
+
+use prost::Message;
+use tonic::Status;
+use tonic::codec::{Codec, EncodeBuf, Encoder};
+use tonic_prost::ProstDecoder;
+
+/// Sends `T` and receives `U`. It is its own encoder.
+pub(crate) struct ReservingCodec<T, U>(PhantomData<(T, U)>);
+
+impl<T, U> Default for ReservingCodec<T, U> {
+    fn default() -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<T: Message + 'static, U: Message + Default + 'static> Codec for ReservingCodec<T, U> {
+    type Encode = T;
+    type Decode = U;
+    type Encoder = Self;
+    type Decoder = ProstDecoder<U>;
+
+    fn encoder(&mut self) -> Self {
+        Self::default()
+    }
+
+    fn decoder(&mut self) -> ProstDecoder<U> {
+        ProstDecoder::default()
+    }
+}
+
+impl<T: Message, U> Encoder for ReservingCodec<T, U> {
+    type Item = T;
+    type Error = Status;
+
+    fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.reserve(message.encoded_len());
+        message.encode_raw(buffer);
+        Ok(())
+    }
+}
