@@ -21,8 +21,19 @@ pub struct Filling {
     pub bytes: u64,
     /// How long each value is.
     pub value_bytes: usize,
-    /// Values are hexadecimal digits, of which a compressor makes half; else they do not compress.
-    pub compresses: bool,
+    /// What they are made of.
+    pub content: Content,
+}
+
+/// What values are made of: that decides what a compressor gains, and what it costs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Content {
+    /// Random bytes: they do not shrink.
+    Random,
+    /// Random hexadecimal digits: they shrink to half, and the compressor works on every byte.
+    Digits,
+    /// Random bytes, twice, as in RocksDB's `db_bench`: they shrink to half at little cost.
+    Repeated,
 }
 
 /// Writes keys that begin with `tag`; of keys that are there from before, it makes no more.
@@ -76,13 +87,29 @@ impl Filling {
         let mut dice = Dice::new(number);
         let mut value = BytesMut::with_capacity(self.value_bytes + 16);
         while value.len() < self.value_bytes {
-            if self.compresses {
+            if self.content == Content::Digits {
                 value.extend_from_slice(format!("{:016x}", dice.next_u64()).as_bytes());
             } else {
                 value.extend_from_slice(&dice.next_u64().to_be_bytes());
             }
         }
         value.truncate(self.value_bytes);
+        if self.content == Content::Repeated {
+            value.copy_within(..self.value_bytes / 2, self.value_bytes.div_ceil(2));
+        }
         value.freeze()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_made_of_what_was_asked_for() {
+        let value = |content| Filling { bytes: 1, value_bytes: 33, content }.value(7);
+        let is = |value: Bytes| (value.iter().all(u8::is_ascii_hexdigit), value[..16] == value[17..]);
+        let all = [Content::Random, Content::Digits, Content::Repeated].map(value).map(is);
+        assert_eq!(all, [(false, false), (true, false), (false, true)]);
     }
 }

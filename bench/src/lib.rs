@@ -57,7 +57,7 @@ pub use contest::{Contender, Ratio, Row, middle, row};
 pub use date::today;
 pub use disk::{Disk, measure as measure_disk};
 pub use error::BenchError;
-pub use fill::{Filling, fill};
+pub use fill::{Content, Filling, fill};
 pub use keys::Distribution;
 pub use live::Live;
 pub use machine::Machine;

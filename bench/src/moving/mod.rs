@@ -27,7 +27,7 @@ pub use idle::{IdleMoveReport, measure_idle_moves};
 pub use report::MoveReport;
 
 use crate::error::BenchError;
-use crate::fill::{Filling, fill, read_back};
+use crate::fill::{Content, Filling, fill, read_back};
 use crate::sampler::{Base, Sampler};
 use crate::target::Target;
 use prober::{Prober, Window};
@@ -103,7 +103,7 @@ impl MovePlan {
 
     /// What the shard holds. It does not compress, so that the speed of a move is that of its bytes.
     fn filling(&self) -> Filling {
-        Filling { bytes: self.shard_bytes, value_bytes: FILL_VALUE_BYTES, compresses: false }
+        Filling { bytes: self.shard_bytes, value_bytes: FILL_VALUE_BYTES, content: Content::Random }
     }
 
     /// How many keys of the moving shard are written. On few, a move has little to catch up with, however many writes there are.
@@ -202,7 +202,9 @@ fn mb_per_s(bytes: u64, took: Duration) -> f64 {
 }
 
 async fn connect(plan: &MovePlan) -> Result<Client, BenchError> {
-    let options = ClientOptions::new(plan.endpoints.iter().cloned()).timeout(OPERATION_MAX).lanes(512);
+    let writers = (prober::writers(plan.rate) + prober::writers(plan.other_rate)) as usize;
+    let options = ClientOptions::new(plan.endpoints.iter().cloned()).timeout(OPERATION_MAX);
+    let options = options.lanes(writers).max_in_flight(writers);
     let environment = Environment::real();
     let connecting = timeout(plan.connect_max, Box::pin(Client::connect(options, &environment))).await;
     let connected = match connecting {

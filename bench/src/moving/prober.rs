@@ -18,8 +18,9 @@ use crate::tally::{Tally, histogram};
 use crate::value::{Token, Values};
 use crate::witness::{Ended, Registers};
 
-/// So many writes can be under way.
-const WRITERS: u32 = 128;
+/// So many writes can be under way: within these bounds, enough for the schedule while each takes `WRITE_SECONDS`.
+const WRITERS: std::ops::RangeInclusive<u32> = 128..=1024;
+const WRITE_SECONDS: f64 = 0.03;
 /// So many keys are read back at a time.
 const READERS: usize = 64;
 /// About so many keys are watched, and read back in the end.
@@ -86,6 +87,11 @@ pub struct Checked {
     pub complaints: Vec<String>,
 }
 
+/// How many writers make so many writes a second.
+pub fn writers(rate: f64) -> u32 {
+    ((rate * WRITE_SECONDS) as u32).clamp(*WRITERS.start(), *WRITERS.end())
+}
+
 impl Prober {
     /// Writers that make so many writes a second on so many keys that begin so.
     pub fn start(
@@ -108,7 +114,7 @@ impl Prober {
             owner: Mutex::default(),
         });
         let mut writers = JoinSet::new();
-        (1..=WRITERS).for_each(|id| drop(writers.spawn(shared.clone().write(id))));
+        (1..=self::writers(rate)).for_each(|id| drop(writers.spawn(shared.clone().write(id))));
         Self { shared, writers }
     }
 

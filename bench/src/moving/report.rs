@@ -65,6 +65,8 @@ pub struct MoveReport {
     pub baseline_gap_max_ms: f64,
     /// The longest time without an acknowledgement of the moving shard without moves.
     pub baseline_pause_max_ms: f64,
+    /// Writes a second that the shard acknowledged while it moved: fewer than planned if it slowed its writers, or could take no more.
+    pub moving_writes_per_s: f64,
     /// The worst p99 of writes to the moving shard in any move.
     pub moving_p99_ms: f64,
     /// The worst p99 of writes to other shards in any move.
@@ -104,6 +106,8 @@ impl MoveReport {
             other_gap_max_ms: worst(|one| ms(one.during[1].gap)),
             baseline_gap_max_ms: worst(|one| ms(one.peace[1].gap)),
             baseline_pause_max_ms: worst(|one| ms(one.peace[0].gap)),
+            moving_writes_per_s: moved.iter().map(|one| one.during[0].writes as f64).sum::<f64>()
+                / moved.iter().map(|one| one.settled.as_secs_f64()).sum::<f64>(),
             moving_p99_ms: moved.iter().map(|one| p99(&one.during[0])).fold(0.0, f64::max),
             other_p99_ms: moved.iter().map(|one| p99(&one.during[1])).fold(0.0, f64::max),
             baseline_p99_ms: moved.iter().map(|one| p99(&one.peace[1])).fold(0.0, f64::max),

@@ -106,8 +106,8 @@ fn show_idle(report: &IdleMoveReport) -> Result<()> {
 fn show(report: &MoveReport) -> Result<()> {
     show_speed(report.moves, report.bytes, report.mb_per_s, report.memory_mib)?;
     output::line(format_args!(
-        "moving shard: hand-over {:.1} ms (p50), {:.1} ms (worst)",
-        report.handover_p50_ms, report.handover_max_ms
+        "moving shard: hand-over {:.1} ms (p50), {:.1} ms (worst); {:.0} writes a second while it moved",
+        report.handover_p50_ms, report.handover_max_ms, report.moving_writes_per_s
     ))?;
     output::line(format_args!(
         "moving shard: longest gap {:.1} ms (p50), {:.1} ms (worst), {:.1} ms without moves; p99 {:.1} ms",

@@ -20,7 +20,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
-use flotilla_bench::{Filling, Machine, fill};
+use flotilla_bench::{Content, Filling, Machine, fill};
 
 use super::failed;
 use crate::args::Common;
@@ -54,6 +54,9 @@ pub struct MigrationBenchArgs {
     /// Length of these values: hexadecimal digits, which shrink to half
     #[arg(long, value_name = "BYTES", default_value_t = 4096, value_parser = clap::value_parser!(u32).range(16..=1 << 20))]
     value_size: u32,
+    /// Values are random bytes, twice: they shrink to half as well, with far less work for zstd
+    #[arg(long)]
+    repeated: bool,
     /// The cluster is filled from an earlier run with the same --bytes and --value-size
     #[arg(long)]
     filled: bool,
@@ -114,7 +117,8 @@ async fn measure(common: &Common, args: &MigrationBenchArgs) -> Result<Report> {
     let stage = Stage::new(common, args).await?;
     if !args.filled {
         let client = connect::many(common, IN_FLIGHT).await?;
-        let what = Filling { bytes: args.bytes, value_bytes: args.value_size as usize, compresses: true };
+        let content = if args.repeated { Content::Repeated } else { Content::Digits };
+        let what = Filling { bytes: args.bytes, value_bytes: args.value_size as usize, content };
         fill(&client, TAG, what, &|words| stage.say(words)).await.map_err(failed)?;
     }
     let mut report = Report { nodes: stage.nodes.len(), machine: Some(machine), ..Report::default() };
