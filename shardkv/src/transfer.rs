@@ -117,8 +117,11 @@ impl Cutter<'_> {
     }
 
     // While a long piece is installed, writers may change as much again. Were the seal to follow at once, they would wait for all of that.
+    // The largest row does not count: no piece with one large value that is written again and again would ever be shorter.
     fn expected(&self) -> u64 {
-        if !self.moving.sealed && self.bytes > LONG_PIECE_BYTES { self.bytes as u64 } else { 0 }
+        let largest = self.piece.iter().map(|row| size(&row.key, row.value.as_ref())).max();
+        let bytes = self.bytes - largest.unwrap_or(0);
+        if !self.moving.sealed && bytes > LONG_PIECE_BYTES { bytes as u64 } else { 0 }
     }
 
     // Adds rows of one table from `key` on. Gives the first key that did not fit.

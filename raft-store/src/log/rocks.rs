@@ -31,9 +31,10 @@ const LEVEL_BYTES: u64 = 8 * 1024 * 1024 * 1024;
 
 /// A log database.
 pub(crate) struct RocksLog {
+    /// Closed first, while the database's lock keeps others out.
+    tables: Tables,
     db: DB,
     fsync: bool,
-    tables: Tables,
 }
 
 impl RocksLog {
@@ -52,7 +53,7 @@ impl RocksLog {
             _ => Ok(false),
         };
         let tables = Tables::open(dir, fsync, place, has_entry)?;
-        Ok(Self { db, fsync, tables })
+        Ok(Self { tables, db, fsync })
     }
 }
 

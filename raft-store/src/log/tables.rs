@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
@@ -42,8 +42,8 @@ pub(crate) struct Tables {
     fsync: bool,
     /// Every table's key and how many bytes it has.
     bytes: Mutex<BTreeMap<Bytes, u64>>,
-    /// The last thread that removes files. It ends after those before it.
-    remover: Mutex<Option<JoinHandle<()>>>,
+    /// The thread that removes files, and the way to it; none only in the end.
+    remover: Option<(mpsc::Sender<PathBuf>, JoinHandle<()>)>,
 }
 
 impl Tables {
@@ -65,7 +65,10 @@ impl Tables {
             }
         }
         place.0.lock().clone_from(&dir);
-        Ok(Self { dir, fsync, bytes: Mutex::new(bytes), remover: Mutex::default() })
+        let (outdated, files) = mpsc::channel::<PathBuf>();
+        let remove = move || files.iter().map(fs::remove_file).for_each(complain);
+        let thread = std::thread::Builder::new().name("flotilla-tables".to_owned()).spawn(remove)?;
+        Ok(Self { dir, fsync, bytes: Mutex::new(bytes), remover: Some((outdated, thread)) })
     }
 
     /// The table under this key.
@@ -138,30 +141,22 @@ impl Tables {
     ///
     /// Here they only lose their names. To free their space may take a millisecond a megabyte, and every group waits for the log.
     pub fn remove(&self, keys: BTreeSet<Bytes>) {
-        if keys.is_empty() {
-            return;
-        }
-        let set_aside = |key: Bytes| {
+        let Some((outdated, _)) = &self.remover else { return };
+        for key in keys {
             self.bytes.lock().remove(&key);
             let path = self.dir.join(file_name(&key));
             let aside = path.with_extension(OUTDATED);
-            complain(fs::rename(&path, &aside));
-            aside
-        };
-        let files: Vec<PathBuf> = keys.into_iter().map(set_aside).collect();
-        let mut remover = self.remover.lock();
-        let before = remover.take();
-        let started = std::thread::Builder::new().name("flotilla-tables".to_owned()).spawn(move || {
-            drop(before.map(JoinHandle::join));
-            files.iter().map(fs::remove_file).for_each(complain);
-        });
-        complain(started.map(|thread| *remover = Some(thread)));
+            complain(fs::rename(&path, &aside).and_then(|()| outdated.send(aside).map_err(io::Error::other)));
+        }
     }
 }
 
 impl Drop for Tables {
     fn drop(&mut self) {
-        drop(self.remover.get_mut().take().map(JoinHandle::join));
+        if let Some((outdated, thread)) = self.remover.take() {
+            drop(outdated);
+            let _ = thread.join();
+        }
     }
 }
 

@@ -112,7 +112,8 @@ impl<'r> Spread<'r> {
 
     // What is there already is counted like the rest, so that the cuts fall where they fell before.
     async fn add(&mut self, shard: ShardId, row: Row) -> Result<(), RestoreError> {
-        let room = (PIECE_BYTES + SPARE_BYTES).min(WAITING_BYTES_MAX / self.heads.len());
+        // The fullest of many has about twice its share.
+        let room = (PIECE_BYTES + SPARE_BYTES).min(2 * WAITING_BYTES_MAX / self.heads.len());
         let Some(head) = self.heads.get_mut(&shard) else { return Ok(()) };
         let bytes = row.key.len() + row.value.as_ref().map_or(0, bytes::Bytes::len) + 16;
         head.bytes += bytes;
