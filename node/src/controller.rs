@@ -47,13 +47,18 @@ impl ControllerClient {
         Self { env, topology, seeds, leader: Arc::default(), cluster }
     }
 
+    /// The address of whoever last answered as the leader.
+    pub fn leader(&self) -> Option<String> {
+        self.leader.lock().clone()
+    }
+
     /// Where controllers may be, most likely first: the last leader, the directory's, the configured ones.
     pub fn addresses(&self) -> Vec<String> {
         let known = self.topology.now();
         let group = known.directory.group(0);
         let replicas = group.into_iter().flat_map(|group| &group.replicas);
         let listed = replicas.filter_map(|replica| known.address(NodeId(replica.node)).map(str::to_owned));
-        let mut addresses: Vec<String> = self.leader.lock().clone().into_iter().collect();
+        let mut addresses: Vec<String> = self.leader().into_iter().collect();
         for address in listed.chain(self.seeds.iter().cloned()) {
             if !addresses.contains(&address) {
                 addresses.push(address);
