@@ -101,6 +101,21 @@ impl Target {
         Err(BackupError::Busy { doing: "aborting uploads".to_owned(), said })
     }
 
+    /// Aborts the uploads in a migration's folder that have no parts: whoever created them died before they were recorded, or never heard
+    /// the answer. Answers how many there were.
+    ///
+    /// Others stay. A store that crashed while it completed one may still list it, with parts that are the object's now.
+    pub async fn abort_empty_uploads(&self, folder: &str) -> Result<u64, BackupError> {
+        let mut aborted = 0;
+        for ListedUpload { key, upload_id, .. } in self.uploads(&format!("{folder}/")).await? {
+            if self.list_parts(&key, &upload_id).await?.is_some_and(|parts| parts.is_empty()) {
+                self.abort_upload(&key, &upload_id).await?;
+                aborted += 1;
+            }
+        }
+        Ok(aborted)
+    }
+
     /// Deletes all objects in a migration's folder, and before that the manifest that names them: it may have been written a
     /// moment before the migration was called off, and must not stand over what is gone. Answers how many objects there were. What a
     /// migration store has sealed in that moment is whole, and stays.

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use flotilla_backup::{Location, Patience, Target};
 use serde_json::Value;
 
 use crate::seaweed::{ACCESS_KEY, SECRET_KEY};
-use crate::stage::{SLOW, Stage, Store, is};
+use crate::stage::{FAST, SLOW, Stage, Store, is};
 
 /// Scenarios 1 and 20: states and progress in order; no key anywhere.
 #[tokio::test(flavor = "multi_thread")]
@@ -88,6 +89,26 @@ async fn cancel_in(stage: &Stage, state: &str) {
     assert_eq!(over["paused"], false, "{over}");
     stage.assert_tidy(state).await;
     stage.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["nothing to cancel"]);
+}
+
+/// What a sender leaves that dies between creating an upload and recording it.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_that_nobody_recorded_goes_in_the_end() {
+    let Some(stage) = Stage::new().await else { return };
+    stage.try_start("first", FAST).await.expect(0, &[]);
+    let first = stage.store.manifest("first");
+    let key = first["files"][0]["key"].as_str().expect("a file").replacen("m1-", "m2-", 1);
+    let (url, credentials_file) = (stage.store.url("second"), Some(stage.store.keys().into()));
+    let target = Target::open(&Location { url, credentials_file, external_id: None }, Patience::default());
+    let target = target.expect("the keys are right");
+    let leave_one = async |_: &Value| {
+        target.create_upload(&key, 1).await.expect("the store takes it");
+        assert_eq!(target.uploads("m2-").await.expect("the store lists").len(), 1);
+    };
+    stage.start_held("second", leave_one).await;
+    assert_eq!(stage.over().await["state"], "done");
+    stage.verify("second").await;
+    stage.assert_tidy("second").await;
 }
 
 /// Scenarios 7 and 8: whoever drives it, or dumps or sends a group, dies in every state; it goes on.

@@ -242,6 +242,13 @@ impl Owner {
             Err(error) => return Outcome::Fail(failure("manifest", record, error.to_string(), false)),
         };
         let put = async {
+            // No reason to fail a dump that is whole.
+            match target::open_hastily(&self.replicas, record)?.abort_empty_uploads(&record.folder()).await {
+                Ok(aborted) => self.replicas.node().meters.aborted(aborted),
+                Err(error) => {
+                    warn!(migration = record.id, %error, "empty uploads may stay: see migration gc")
+                }
+            }
             let target = target::open(&self.replicas, record)?;
             target.put_manifest(&manifest).await?;
             target.acknowledge().await
