@@ -24,6 +24,8 @@ const UNFINISHED: &str = "unfinished";
 const SUFFIX: &str = ".sst";
 /// The extension of what is being removed.
 const OUTDATED: &str = "outdated";
+/// So many files wait to be removed at most; then the log's writer waits, too.
+const OUTDATED_MAX: usize = 1024;
 
 /// Where the tables of a node's log are: known once the log is open. Cheap to clone.
 #[derive(Clone, Default)]
@@ -43,7 +45,7 @@ pub(crate) struct Tables {
     /// Every table's key and how many bytes it has.
     bytes: Mutex<BTreeMap<Bytes, u64>>,
     /// The thread that removes files, and the way to it; none only in the end.
-    remover: Option<(mpsc::Sender<PathBuf>, JoinHandle<()>)>,
+    remover: Option<(mpsc::SyncSender<PathBuf>, JoinHandle<()>)>,
 }
 
 impl Tables {
@@ -65,7 +67,7 @@ impl Tables {
             }
         }
         place.0.lock().clone_from(&dir);
-        let (outdated, files) = mpsc::channel::<PathBuf>();
+        let (outdated, files) = mpsc::sync_channel::<PathBuf>(OUTDATED_MAX);
         let remove = move || files.iter().map(fs::remove_file).for_each(complain);
         let thread = std::thread::Builder::new().name("flotilla-tables".to_owned()).spawn(remove)?;
         Ok(Self { dir, fsync, bytes: Mutex::new(bytes), remover: Some((outdated, thread)) })
