@@ -15,6 +15,9 @@ pub struct Orphans {
     pub objects: Vec<ListedObject>,
     /// Uploads that were neither completed nor aborted.
     pub uploads: Vec<ListedUpload>,
+    /// Others of those, which are never removed: they have parts, under a key that the manifest names. A store that crashed while it
+    /// completed an upload may still list it, with parts that are the object's now.
+    pub spared: Vec<ListedUpload>,
 }
 
 impl Target {
@@ -26,9 +29,17 @@ impl Target {
         let is_ours = |key: &str| folder(key).is_some_and(|folder| !active.contains(folder));
         let mut objects = self.objects("").await?;
         objects.retain(|object| is_ours(&object.key) && !named.contains(&object.key));
-        let mut uploads = self.uploads("").await?;
-        uploads.retain(|upload| is_ours(&upload.key));
-        Ok(Orphans { objects, uploads })
+        let mut found = self.uploads("").await?;
+        found.retain(|upload| is_ours(&upload.key));
+        let (mut uploads, mut spared) = (Vec::new(), Vec::new());
+        for upload in found {
+            if named.contains(&upload.key) && !self.is_empty(&upload).await? {
+                spared.push(upload);
+            } else {
+                uploads.push(upload);
+            }
+        }
+        Ok(Orphans { objects, uploads, spared })
     }
 
     /// What a whole dump consists of.
@@ -44,7 +55,7 @@ impl Target {
         Ok(manifest.files.iter().map(|file| file.key.clone()).chain(plans).collect())
     }
 
-    /// Removes what was found. Answers how much of both there was.
+    /// Removes what was found.
     pub async fn sweep(&self, orphans: &Orphans) -> Result<(), BackupError> {
         for upload in &orphans.uploads {
             self.abort_upload(&upload.key, &upload.upload_id).await?;

@@ -351,6 +351,27 @@ async fn orphans_are_found_and_nothing_else_is_taken() {
     );
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn parts_that_may_be_the_dumps_are_spared() {
+    let fake = common::fake::start().await;
+    let target = open(Mode::Bucket, &fake.endpoint).await;
+    dump(&target).await;
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    for key in [&key(0), "m1-a1/g1/left.kvd"] {
+        let upload = target.create_upload(key, 1).await.unwrap();
+        let url = target.presigned_part(key, &upload, 1).await.unwrap();
+        client.put(url).body("part").send().await.unwrap().error_for_status().unwrap();
+    }
+    target.create_upload(&key(1), 1).await.unwrap();
+    assert_eq!(target.abort_empty_uploads("m1-a1").await.unwrap(), 1);
+    target.create_upload(&key(2), 1).await.unwrap();
+    let orphans = target.orphans(&BTreeSet::new()).await.unwrap();
+    assert_eq!((orphans.uploads.len(), orphans.spared.len()), (2, 1), "{orphans:?}");
+    target.sweep(&orphans).await.unwrap();
+    let left = target.uploads("").await.unwrap();
+    assert_eq!(left.into_iter().map(|upload| upload.key).collect::<Vec<_>>(), [key(0)]);
+}
+
 /// A migration may be called off between its manifest and its last word.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manifest_goes_with_the_objects_it_names_and_another_ones_stays() {

@@ -79,14 +79,9 @@ impl Target {
 
     /// Aborts all unfinished uploads in a migration's folder until the store knows of none. Answers how many there were.
     pub async fn abort_uploads(&self, folder: &str) -> Result<u64, BackupError> {
-        let below = format!("{folder}/");
         let mut aborted = 0;
         for _ in 0..ROUNDS_MAX {
-            let uploads = match self.uploads(&below).await {
-                // A store that cannot list uploads has none that could be found.
-                Err(BackupError::Refused { class: Class::Unknown, .. }) => return Ok(aborted),
-                other => other?,
-            };
+            let uploads = self.uploads_in(folder).await?;
             if uploads.is_empty() {
                 return Ok(aborted);
             }
@@ -107,13 +102,26 @@ impl Target {
     /// Others stay. A store that crashed while it completed one may still list it, with parts that are the object's now.
     pub async fn abort_empty_uploads(&self, folder: &str) -> Result<u64, BackupError> {
         let mut aborted = 0;
-        for ListedUpload { key, upload_id, .. } in self.uploads(&format!("{folder}/")).await? {
-            if self.list_parts(&key, &upload_id).await?.is_some_and(|parts| parts.is_empty()) {
-                self.abort_upload(&key, &upload_id).await?;
+        for upload in self.uploads_in(folder).await? {
+            if self.is_empty(&upload).await? {
+                self.abort_upload(&upload.key, &upload.upload_id).await?;
                 aborted += 1;
             }
         }
         Ok(aborted)
+    }
+
+    async fn uploads_in(&self, folder: &str) -> Result<Vec<ListedUpload>, BackupError> {
+        match self.uploads(&format!("{folder}/")).await {
+            // A store that cannot list uploads has none that could be found.
+            Err(BackupError::Refused { class: Class::Unknown, .. }) => Ok(Vec::new()),
+            other => other,
+        }
+    }
+
+    /// Whether the store knows the upload, and has no part of it.
+    pub(crate) async fn is_empty(&self, upload: &ListedUpload) -> Result<bool, BackupError> {
+        Ok(self.list_parts(&upload.key, &upload.upload_id).await?.is_some_and(|parts| parts.is_empty()))
     }
 
     /// Deletes all objects in a migration's folder, and before that the manifest that names them: it may have been written a

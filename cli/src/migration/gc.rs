@@ -56,13 +56,11 @@ fn show(common: &Common, orphans: &Orphans, deleted: bool) -> Result<()> {
     if common.json {
         let objects: Vec<_> =
             orphans.objects.iter().map(|object| json!({ "key": object.key, "bytes": object.size })).collect();
-        let uploads: Vec<_> = orphans
-            .uploads
-            .iter()
-            .map(|upload| json!({ "key": upload.key, "upload": upload.upload_id }))
-            .collect();
+        let [uploads, spared]: [Vec<_>; 2] = [&orphans.uploads, &orphans.spared].map(|uploads| {
+            uploads.iter().map(|upload| json!({ "key": upload.key, "upload": upload.upload_id })).collect()
+        });
         return output::json(
-            &json!({ "objects": objects, "uploads": uploads, "bytes": bytes, "deleted": deleted }),
+            &json!({ "objects": objects, "uploads": uploads, "spared": spared, "bytes": bytes, "deleted": deleted }),
         );
     }
     for object in &orphans.objects {
@@ -70,6 +68,10 @@ fn show(common: &Common, orphans: &Orphans, deleted: bool) -> Result<()> {
     }
     for upload in &orphans.uploads {
         output::line(format!("upload  {}  {}", upload.key, upload.upload_id))?;
+    }
+    for upload in &orphans.spared {
+        let why = "an upload whose parts may be the dump's; it is an orphan once the manifest is gone";
+        output::line(format!("spared  {}  {}: {why}", upload.key, upload.upload_id))?;
     }
     let (objects, uploads, size) = (orphans.objects.len(), orphans.uploads.len(), table::size(bytes));
     match (objects + uploads, deleted) {

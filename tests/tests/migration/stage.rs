@@ -262,11 +262,9 @@ impl Stage {
             assert!(left.is_empty(), "node {node} still has {left:?}");
         }
         let gc = self.orphans(prefix, &[]).await;
-        assert_eq!(
-            (&gc["objects"], &gc["uploads"]),
-            (&serde_json::json!([]), &serde_json::json!([])),
-            "{gc}"
-        );
+        for kind in ["objects", "uploads", "spared"] {
+            assert_eq!(gc[kind], serde_json::json!([]), "{gc}");
+        }
     }
 
     /// Waits until the store has an unfinished upload of this prefix.
