@@ -84,6 +84,9 @@ const SITES: u64 = 3_000;
 /// After so many seeds more than half of them must have had traffic before they were healed. About one in twenty has next to none.
 const IDLE_ASKED: u64 = 30;
 
+/// A long run says how far it is after every so many seeds.
+const PROGRESS_SEEDS: u64 = 1_000;
+
 /// What a child's summary line begins with.
 pub const MARK: &str = "summary ";
 
@@ -142,16 +145,15 @@ impl Farm {
         let harvest = Mutex::new(Harvest { as_drawn, on_the_wire, ..Harvest::default() });
         std::thread::scope(|scope| {
             for _ in 0..self.jobs.max(1) {
-                scope.spawn(|| self.work(&next, &harvest));
+                scope.spawn(|| self.work(began, &next, &harvest));
             }
         });
         let mut harvest = harvest.into_inner();
-        harvest.took = began.elapsed();
         harvest.failed.sort_by_key(|summary| summary.seed);
         harvest
     }
 
-    fn work(&self, next: &AtomicU64, harvest: &Mutex<Harvest>) {
+    fn work(&self, began: Instant, next: &AtomicU64, harvest: &Mutex<Harvest>) {
         loop {
             let at = next.fetch_add(1, Ordering::Relaxed);
             let enough = self.seeds.is_some_and(|seeds| at >= seeds);
@@ -162,7 +164,12 @@ impl Farm {
             if !summary.violations.is_empty() {
                 say(&summary);
             }
-            harvest.lock().add(summary);
+            let mut harvest = harvest.lock();
+            harvest.add(summary);
+            harvest.took = began.elapsed();
+            if harvest.seeds.is_multiple_of(PROGRESS_SEEDS) {
+                println!("so far {}", harvest.headline());
+            }
         }
     }
 }
@@ -188,6 +195,8 @@ impl Child {
         let mut command = Command::new(&self.program);
         command.args(["--seed", &seed.to_string(), "--summary"]);
         command.args(["--patience", &self.patience.as_secs().to_string()]);
+        // It lives for a second: memory that it gave back it would only ask for again.
+        command.env("MIMALLOC_PURGE_DELAY", "-1");
         command.arg("--failures").arg(failures);
         command.args(overrides.words().split_whitespace());
         if let Some(page) = page {
@@ -274,17 +283,21 @@ impl Harvest {
         self.as_drawn && self.seeds >= rare.map_or(ENOUGH, |(_, seeds)| *seeds)
     }
 
-    /// All of it, for people.
-    pub fn words(&self) -> String {
+    fn headline(&self) -> String {
         let seconds = self.took.as_secs_f64().max(0.001);
-        let mut text = format!(
-            "{} seeds in {seconds:.0} s ({:.1} a minute), {:.2} simulated hours, {} operations acknowledged, {} failed\n",
+        format!(
+            "{} seeds in {seconds:.0} s ({:.1} a minute), {:.2} simulated hours, {} operations acknowledged, {} failed",
             self.seeds,
             self.seeds as f64 * 60.0 / seconds,
             self.simulated.as_secs_f64() / 3600.0,
             self.counts.get("acked").copied().unwrap_or(0),
             self.failed.len(),
-        );
+        )
+    }
+
+    /// All of it, for people.
+    pub fn words(&self) -> String {
+        let mut text = self.headline() + "\n";
         for (name, count) in &self.counts {
             text += &format!("  {name} {count}\n");
         }
