@@ -49,9 +49,9 @@ use clap::Parser;
 
 use args::{Args, Command};
 
-// Also for what RocksDB allocates: its "override" feature takes the place of malloc.
+// Also for what RocksDB allocates: it takes the place of malloc.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     let args = Args::parse();

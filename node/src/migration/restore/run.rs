@@ -18,7 +18,7 @@ use crate::migration::target;
 use crate::replicas::Replicas;
 
 /// Files at a time: the memory of a restore is so many times some megabytes, whatever the dump's size.
-const FILES_AT_A_TIME: usize = 4;
+const FILES_AT_A_TIME: usize = 6;
 
 /// Starts a restore, which goes on whether or not anybody listens to its progress, and keeps its turn until it has ended.
 pub fn start(
