@@ -16,7 +16,8 @@ use crate::{output, table};
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "An orphan is an object in a migration's folder (m<ID>-a<ATTEMPT>) that MANIFEST.json does not name, or an upload that \
-was neither completed nor aborted. The cluster is asked which migrations are not over; their folders are left alone."
+was neither completed nor aborted. The cluster is asked which migrations are not over; their folders are left alone. \
+An upload with parts, under a key that MANIFEST.json names, is spared: they may be the dump's."
 )]
 pub struct GcArgs {
     /// The target.
