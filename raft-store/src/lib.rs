@@ -46,6 +46,7 @@ mod suite_test;
 #[allow(dead_code)]
 #[path = "../tests/common/machine.rs"]
 mod test_machine;
+mod unlink;
 
 pub use blocking::blocking;
 pub use data::engine::DataEngine;

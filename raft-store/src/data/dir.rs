@@ -65,7 +65,7 @@ impl DirGuard {
 
 impl Drop for DirGuard {
     fn drop(&mut self) {
-        // The last user may be any task, and a disk may take a second to free a gigabyte.
+        // The last user may be any task, and this waits for the disk.
         if self.doomed.load(Ordering::Acquire)
             && let Err(error) = blocking(|| remove(self.disk.files(), &self.path))
             && error.kind() != io::ErrorKind::NotFound

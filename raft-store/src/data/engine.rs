@@ -32,6 +32,12 @@ pub trait DataEngine: Engine {
     /// Says whether rows come in bulk and no client can read them yet ([`flotilla_types::Machine::is_loading`]).
     fn set_loading(&self, _loading: bool) {}
 
+    /// Lets rows vanish from ranges that are garbage by what was written so far, where that is cheaper than deleting them. Nobody who sees
+    /// an earlier moment misses them, not after a crash either. The ranges are still to be deleted, also after an error.
+    fn discard(&self, _ranges: &[(Bytes, Bytes)]) -> Result<(), EngineError> {
+        Ok(())
+    }
+
     /// Gives back the space of ranges in which everything was deleted, in the background and if it is worth it, and calls `freed` after
     /// that. For engines that would not do so by themselves.
     fn reclaim(&self, _ranges: Vec<(Bytes, Bytes)>, _freed: Box<dyn Fn() + Send>) {}

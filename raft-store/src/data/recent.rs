@@ -64,24 +64,27 @@ impl RowMap {
         std::mem::replace(self, Self { rows, bytes: 0 })
     }
 
-    /// Takes a batch of points over; ranges are not for here.
-    pub fn extend(&mut self, batch: WriteBatch) {
+    /// Takes a batch of points over; ranges are not for here. Says how many bytes their keys and values have.
+    pub fn extend(&mut self, batch: WriteBatch) -> usize {
+        let mut bytes = 0;
         for op in batch.ops {
             match op {
-                WriteOp::Put { key, value } => self.insert(key, Some(value)),
-                WriteOp::Delete { key } => self.insert(key, None),
+                WriteOp::Put { key, value } => bytes += self.insert(key, Some(value)),
+                WriteOp::Delete { key } => bytes += self.insert(key, None),
                 WriteOp::DeleteRange { .. } => debug_assert!(false, "a range among points"),
             }
         }
+        bytes
     }
 
-    fn insert(&mut self, key: Bytes, row: Option<Bytes>) {
+    fn insert(&mut self, key: Bytes, row: Option<Bytes>) -> usize {
         let len = |row: &Option<Bytes>| row.as_ref().map_or(0, Bytes::len);
-        self.bytes += key.len() + len(&row) + ROW_OVERHEAD;
-        let key_len = key.len();
+        let (key_len, row_len) = (key.len(), len(&row));
+        self.bytes += key_len + row_len + ROW_OVERHEAD;
         if let Some(old) = self.rows.insert(key.into(), row) {
             self.bytes -= key_len + len(&old) + ROW_OVERHEAD;
         }
+        key_len + row_len
     }
 
     /// All of it, in the order of keys: so it goes into a sorted list at the least cost.

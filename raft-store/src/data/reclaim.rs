@@ -3,8 +3,8 @@
 //! and each costs an open file and a link in every snapshot. That waits until no more of them arrive: merging writes each of them again,
 //! and whoever sends them would wait for the disk.
 //!
-//! A compaction keeps what an open snapshot still sees, and what it removes was deleted durably before (it flushes first): neither
-//! holds for dropping whole files. It runs beside the automatic ones, and waits rather than have a writer wait.
+//! A compaction keeps what an open snapshot still sees, and what it removes was deleted durably before (it flushes first). Of a large range
+//! it finds only the edges ([`super::discard`]). It gives way to writers ([`super::gentle`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -49,6 +49,8 @@ pub(crate) struct Reclaimer {
 #[derive(Default)]
 struct Work {
     ranges: Ranges,
+    /// How many bytes of them were dropped as whole tables: a snapshot may still hold those.
+    discarded_bytes: u64,
     /// Called when space was given back; known from the first ranges on.
     freed: Option<Box<dyn Fn() + Send>>,
     /// Whether the thread will look at `ranges` and for tables again.
@@ -71,12 +73,17 @@ impl Reclaimer {
         }
     }
 
+    /// Tables of so many bytes were dropped from the ranges that are added next.
+    pub fn discarded(&self, bytes: u64) {
+        self.work.lock().discarded_bytes += bytes;
+    }
+
     /// Takes ranges in which everything was deleted, and calls `freed` whenever space was given back.
     pub fn add(self: &Arc<Self>, ranges: Vec<(Bytes, Bytes)>, freed: Box<dyn Fn() + Send>) {
         let mut work = self.work.lock();
         work.ranges.extend(ranges);
         work.freed = Some(freed);
-        if self.size(&mut work.ranges) >= WORTH_BYTES {
+        if self.is_worth(&mut work) {
             self.start(work);
         }
     }
@@ -100,8 +107,7 @@ impl Reclaimer {
     fn run(&self) {
         while let Some((ranges, scattered)) = self.next() {
             let Some(turn) = self.await_turn() else { return };
-            let ranges =
-                ranges.iter().map(|range| (range, BottommostLevelCompaction::IfHaveCompactionFilter));
+            let ranges = ranges.iter().map(|range| (range, BottommostLevelCompaction::Skip));
             let scattered = scattered.iter().map(|range| (range, BottommostLevelCompaction::Force));
             for ((start, end), last_level) in ranges.chain(scattered) {
                 if self.is_closing() {
@@ -133,10 +139,12 @@ impl Reclaimer {
             } else {
                 Ranges::new()
             };
-            let worth = self.size(&mut work.ranges) >= WORTH_BYTES;
-            if worth || !scattered.is_empty() {
-                let ranges = if worth { std::mem::take(&mut work.ranges) } else { Ranges::new() };
-                return Some((ranges, scattered));
+            if self.is_worth(&mut work) {
+                work.discarded_bytes = 0;
+                return Some((std::mem::take(&mut work.ranges), scattered));
+            }
+            if !scattered.is_empty() {
+                return Some((Ranges::new(), scattered));
             }
             if !many || quiet {
                 break;
@@ -158,13 +166,13 @@ impl Reclaimer {
         None
     }
 
-    /// What `ranges` take in tables. Those that take nothing are forgotten.
-    fn size(&self, ranges: &mut Vec<(Bytes, Bytes)>) -> u64 {
+    /// Whether enough space can come back. Ranges that take none in tables are forgotten.
+    fn is_worth(&self, Work { ranges, discarded_bytes, .. }: &mut Work) -> bool {
         let asked: Vec<_> = ranges.iter().map(|(start, end)| Range::new(start, end)).collect();
         let sizes = self.db.get_approximate_sizes(&asked);
         let mut each = sizes.iter();
         ranges.retain(|_| each.next().is_some_and(|size| *size > 0));
-        sizes.iter().sum()
+        *discarded_bytes + sizes.iter().sum::<u64>() >= WORTH_BYTES
     }
 
     fn is_closing(&self) -> bool {

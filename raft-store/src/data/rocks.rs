@@ -13,7 +13,9 @@ use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{Cache, DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBufferManager};
 
 use super::bulk;
+use super::discard::discard;
 use super::engine::DataEngine;
+use super::gentle::{TABLE_BYTES, Written};
 use super::recent::RowMap;
 use super::reclaim::Reclaimer;
 use super::tuning;
@@ -33,6 +35,8 @@ pub(crate) struct SharedMemory {
     open: Arc<AtomicUsize>,
     /// Held by the one that gives back space: beside memory they share a disk.
     pub reclaiming: Arc<Mutex<()>>,
+    /// Whether that one has writers to give way to.
+    written: Written,
 }
 
 /// Of the memory for write buffers so much may be taken by rows that are on their way there.
@@ -51,11 +55,12 @@ impl SharedMemory {
         let cache = Cache::new_lru_cache(cache_bytes);
         // Never stall a writer for memory: past the bound the largest buffer is flushed.
         let buffers = WriteBufferManager::new_write_buffer_manager(buffer_bytes - recent_bytes, false);
-        Self { cache, buffers, recent_bytes, open: Arc::default(), reclaiming: Arc::default() }
+        let (open, reclaiming, written) = Default::default();
+        Self { cache, buffers, recent_bytes, open, reclaiming, written }
     }
 
     fn options(&self) -> rocksdb::Options {
-        tuning::options(&self.cache, &self.buffers)
+        tuning::options(&self.cache, &self.buffers, &self.written)
     }
 
     /// How many bytes of rows one database may keep before they go on.
@@ -268,7 +273,7 @@ impl Engine for RocksData {
         {
             let mut recent = self.rows.recent.write();
             recent.sound()?;
-            recent.rows.extend(batch);
+            self.memory.written.add(recent.rows.extend(batch));
             if recent.rows.bytes() <= *RECENT_BYTES.start() {
                 return Ok(());
             }
@@ -318,6 +323,10 @@ impl DataEngine for RocksData {
         checkpoint.create_checkpoint(dir).map_err(rocks_engine("write a checkpoint"))
     }
 
+    fn discard(&self, ranges: &[(Bytes, Bytes)]) -> Result<(), EngineError> {
+        discard(&self.rows.db, ranges, || self.flush()).map(|bytes| self.reclaimer.discarded(bytes))
+    }
+
     fn reclaim(&self, ranges: Vec<(Bytes, Bytes)>, freed: Box<dyn Fn() + Send>) {
         self.reclaimer.add(ranges, freed);
     }
@@ -333,6 +342,7 @@ impl DataEngine for RocksData {
             self.rows.settle_holding()?;
             bulk::take(&self.rows.db, table, |to| self.log_tables.link(log_key, to))?;
         }
+        self.memory.written.add(TABLE_BYTES);
         self.reclaimer.took_table();
         Ok(())
     }

@@ -8,24 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_types::{WriteBatch, WriteOp};
 use parking_lot::Mutex;
 
 use super::keys::TABLE;
+use crate::unlink;
 
 /// The directory beside the log's own files.
 const DIR: &str = "tables";
 /// What is being written.
 const UNFINISHED: &str = "unfinished";
 const SUFFIX: &str = ".sst";
-/// The extension of what is being removed.
-const OUTDATED: &str = "outdated";
-/// So many files wait to be removed at most; then the log's writer waits, too.
-const OUTDATED_MAX: usize = 1024;
 
 /// Where the tables of a node's log are: known once the log is open. Cheap to clone.
 #[derive(Clone, Default)]
@@ -44,8 +40,6 @@ pub(crate) struct Tables {
     fsync: bool,
     /// Every table's key and how many bytes it has.
     bytes: Mutex<BTreeMap<Bytes, u64>>,
-    /// The thread that removes files, and the way to it; none only in the end.
-    remover: Option<(mpsc::SyncSender<PathBuf>, JoinHandle<()>)>,
 }
 
 impl Tables {
@@ -67,10 +61,7 @@ impl Tables {
             }
         }
         place.0.lock().clone_from(&dir);
-        let (outdated, files) = mpsc::sync_channel::<PathBuf>(OUTDATED_MAX);
-        let remove = move || files.iter().map(fs::remove_file).for_each(complain);
-        let thread = std::thread::Builder::new().name("flotilla-tables".to_owned()).spawn(remove)?;
-        Ok(Self { dir, fsync, bytes: Mutex::new(bytes), remover: Some((outdated, thread)) })
+        Ok(Self { dir, fsync, bytes: Mutex::new(bytes) })
     }
 
     /// The table under this key.
@@ -140,33 +131,15 @@ impl Tables {
     }
 
     /// Removes tables without entries. What cannot be removed now goes at the next start.
-    ///
-    /// Here they only lose their names. To free their space may take a millisecond a megabyte, and every group waits for the log.
     pub fn remove(&self, keys: BTreeSet<Bytes>) {
-        let Some((outdated, _)) = &self.remover else { return };
         for key in keys {
             self.bytes.lock().remove(&key);
-            let path = self.dir.join(file_name(&key));
-            let aside = path.with_extension(OUTDATED);
-            complain(fs::rename(&path, &aside).and_then(|()| outdated.send(aside).map_err(io::Error::other)));
+            if let Err(error) = unlink::remove_file(&self.dir.join(file_name(&key)))
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                tracing::warn!(%error, "cannot remove a table of the log, the next start will");
+            }
         }
-    }
-}
-
-impl Drop for Tables {
-    fn drop(&mut self) {
-        if let Some((outdated, thread)) = self.remover.take() {
-            drop(outdated);
-            let _ = thread.join();
-        }
-    }
-}
-
-fn complain(removed: io::Result<()>) {
-    if let Err(error) = removed
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        tracing::warn!(%error, "cannot remove a table of the log, the next start will");
     }
 }
 

@@ -108,7 +108,7 @@ fn tree(root: &Path) -> io::Result<Tree> {
 fn comes_and_goes(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let begins = ["MANIFEST-", "OPTIONS-"].iter().any(|start| name.starts_with(start));
-    begins || [".sst", ".outdated", ".log", ".dbtmp"].iter().any(|end| name.ends_with(end))
+    begins || [".sst", ".log", ".dbtmp"].iter().any(|end| name.ends_with(end))
 }
 
 /// What the disks of one seed may need. Containers have 64 MB of memory for files, unless told otherwise.
