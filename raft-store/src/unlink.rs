@@ -11,10 +11,13 @@ use std::sync::LazyLock;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Resource, getrlimit};
+
 /// Smaller files are freed on the spot...
 const LARGE_BYTES: u64 = 256 * 1024;
-/// ... and so is any while so many wait.
-const WAITING_MAX: usize = 1024;
+/// ... and so is any while so many wait, or this part of the files that the process may have open.
+const WAITING_MAX: u64 = 4096;
+const OPEN_FILES_PART: u64 = 16;
 /// A rest is so many times as long as it took to free the file before.
 const REST_FACTOR: u32 = 9;
 /// No file waits longer for rests: its space may be needed.
@@ -22,7 +25,8 @@ const DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// Files without names, and since when.
 static NAMELESS: LazyLock<SyncSender<(File, Instant)>> = LazyLock::new(|| {
-    let (sender, files) = sync_channel(WAITING_MAX);
+    let allowed = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let (sender, files) = sync_channel(WAITING_MAX.min(allowed / OPEN_FILES_PART) as usize);
     let thread = std::thread::Builder::new().name("flotilla-unlink".to_owned());
     if let Err(error) = thread.spawn(move || free(&files)) {
         tracing::warn!(%error, "no thread to free files piecemeal: whoever removes one waits for it");

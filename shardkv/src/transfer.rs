@@ -24,6 +24,11 @@ const ROW_OVERHEAD_BYTES: usize = 12;
 const LOOK_AHEAD_ROWS: usize = 4096;
 /// To install more than this, row by row, takes longer than to commit another piece.
 const LONG_PIECE_BYTES: usize = 64 * 1024;
+/// So many changes make a piece while the copy outruns the writers. To install one the new owner reads the row that it replaces, often from
+/// disk, and all its shards wait meanwhile.
+const CHANGES_ENOUGH: usize = 256;
+/// The last so many are not cut up like that: short rounds would not shrink. A write makes two, of its key and of its lane.
+const CHANGES_LAST: u64 = 2048;
 
 /// `Query::Transfer`.
 pub(crate) struct Ask {
@@ -169,10 +174,12 @@ impl Cutter<'_> {
         let start = RowKey::Change { home: self.home, number: next.counter.saturating_add(1) }.encode();
         let rows = self.rows;
         let mut changes = rows.scan(&start, &self.home.table_end(Table::Change));
+        let (rows_before, bytes_before) = (self.piece.len(), self.bytes);
         while let Some(row) = changes.next() {
             let (number, change) = decode_change(row?)?;
             let value = self.present(&change)?;
-            if !self.fits(&change.key, value.as_ref()) {
+            let enough = self.is_enough(next, self.piece.len() - rows_before, self.bytes - bytes_before);
+            if enough || !self.fits(&change.key, value.as_ref()) {
                 let first = u64::from(change.bytes).max(1);
                 return changes.take(LOOK_AHEAD_ROWS).try_fold(first, |sum, row| {
                     Ok(sum.saturating_add(u64::from(decode_change(row?)?.1.bytes)))
@@ -182,6 +189,17 @@ impl Cutter<'_> {
             next.counter = number;
         }
         Ok(0)
+    }
+
+    // Whether a piece may end after so many changes of so many bytes: only if this round has then sent about twice as many as were made
+    // meanwhile, so that rounds still halve.
+    fn is_enough(&self, round: &TransferCursor, changes: usize, bytes: usize) -> bool {
+        let since = |number| self.moving.changes.saturating_sub(number);
+        if self.moving.sealed || changes < CHANGES_ENOUGH || since(round.counter) <= CHANGES_LAST {
+            return false;
+        }
+        let sent = round.round_bytes.saturating_add(bytes as u64) / (bytes / changes) as u64;
+        sent / 2 >= since(round.round_until)
     }
 
     fn present(&self, change: &ChangeRow) -> Result<Option<Bytes>, EngineError> {

@@ -112,3 +112,20 @@ fn the_seal_follows_a_short_piece() {
     let Chase { all, .. } = chase(16_000, 100, 256 << 10);
     assert!(matches!(all[..], [.., (600.., false), (..=101, false)]), "{all:?}");
 }
+
+#[test]
+fn a_copy_that_is_far_ahead_takes_few_changes_at_a_time() {
+    let Chase { all, rounds, remaining_bytes, .. } = chase(80_000, 50, 256 << 10);
+    let changes: Vec<_> = all.iter().filter(|(_, table)| !table).map(|(rows, _)| *rows).collect();
+    // The first of them also has the last rows, and the one session.
+    assert!(matches!(changes[..], [_, 256, 256, .., ..=51]), "{changes:?}");
+    assert_eq!((rounds, remaining_bytes), (1, 0));
+}
+
+#[test]
+fn small_pieces_are_no_reason_to_slow_writers() {
+    for writes_per_piece in (150..=450).step_by(50) {
+        let Chase { all, rounds, .. } = chase(20_000, writes_per_piece, 256 << 10);
+        assert_eq!(rounds, 1, "{writes_per_piece} writes with each of {all:?}");
+    }
+}

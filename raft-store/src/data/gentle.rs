@@ -22,8 +22,10 @@ const REST_MAX: Duration = Duration::from_millis(100);
 const QUIET: Duration = Duration::from_secs(1);
 /// When the node has written so much since a compaction began, it hurries. That makes eight files in level zero; writers are slowed at 128.
 const BACKLOG_BYTES: usize = 256 * 1024 * 1024;
-/// What a table that was taken over counts for. It needs no compaction, only an open file: 2 048 of them are a backlog.
-pub(crate) const TABLE_BYTES: usize = BACKLOG_BYTES / 2048;
+/// Tables that are taken over mostly need no compaction, only an open file. So many of them are a backlog...
+const BACKLOG_TABLES: usize = 2048;
+/// ... and so many in level zero, where those stay that overlap others.
+const BACKLOG_LEVEL_ZERO: u64 = 32;
 const NAME: &CStr = c"flotilla-gentle";
 
 /// How many bytes the data databases of a node were given; wraps around. Cheap to clone.
@@ -33,6 +35,15 @@ pub(crate) struct Written(Arc<AtomicUsize>);
 impl Written {
     pub fn add(&self, bytes: usize) {
         self.0.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// A database has taken a table over, and has so many files in level zero now.
+    pub fn add_table(&self, level_zero: u64) {
+        self.add(if level_zero < BACKLOG_LEVEL_ZERO {
+            BACKLOG_BYTES / BACKLOG_TABLES
+        } else {
+            BACKLOG_BYTES
+        });
     }
 
     fn bytes(&self) -> usize {
@@ -137,5 +148,9 @@ mod tests {
         assert_eq!(first.rest(TOOK), TOOK * REST_FACTOR);
         written.add(1);
         assert_eq!((first.rest(TOOK), second.rest(TOOK)), (Duration::ZERO, TOOK * REST_FACTOR));
+        written.add_table(BACKLOG_LEVEL_ZERO - 1);
+        assert_eq!(second.rest(TOOK), TOOK * REST_FACTOR);
+        written.add_table(BACKLOG_LEVEL_ZERO);
+        assert_eq!(second.rest(TOOK), Duration::ZERO);
     }
 }

@@ -15,7 +15,7 @@ use rocksdb::{Cache, DB, Direction, FlushOptions, IteratorMode, ReadOptions, Sna
 use super::bulk;
 use super::discard::discard;
 use super::engine::DataEngine;
-use super::gentle::{TABLE_BYTES, Written};
+use super::gentle::Written;
 use super::recent::RowMap;
 use super::reclaim::Reclaimer;
 use super::tuning;
@@ -342,7 +342,8 @@ impl DataEngine for RocksData {
             self.rows.settle_holding()?;
             bulk::take(&self.rows.db, table, |to| self.log_tables.link(log_key, to))?;
         }
-        self.memory.written.add(TABLE_BYTES);
+        let level_zero = self.rows.db.property_int_value("rocksdb.num-files-at-level0");
+        self.memory.written.add_table(level_zero.ok().flatten().unwrap_or(u64::MAX));
         self.reclaimer.took_table();
         Ok(())
     }

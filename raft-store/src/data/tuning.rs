@@ -74,6 +74,8 @@ pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager, written: &Wri
     let [window_bits, level, strategy, dictionary_bytes] = BOTTOMMOST_ZSTD;
     options.set_bottommost_compression_options(window_bits, level, strategy, dictionary_bytes, true);
     options.set_compaction_filter_factory(written.clone());
+    // With a filter RocksDB would rewrite every table once a month.
+    options.set_periodic_compaction_seconds(0);
     options.set_keep_log_file_num(2);
     options
 }
