@@ -1,6 +1,6 @@
 //! RocksDB takes ten minutes and more to compile, so every cargo command that we document must ask for the very
 //! same one. Cargo builds a second as soon as a feature of any of its build dependencies differs, and a new
-//! dev-dependency can do that unseen.
+//! dev-dependency can do that unseen. In the same way it can make `make test` compile again what `make up` has built.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -27,6 +27,11 @@ fn plan(arguments: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).expect("a plan is JSON")
 }
 
+/// What one unit of a plan is, but for what lies below it.
+fn line(unit: &Value) -> String {
+    format!("{} {} {} {}", unit["pkg_id"], unit["mode"], unit["features"], unit["profile"])
+}
+
 /// Everything that decides which RocksDB a plan builds: its build script's run and all below, with features and profile.
 fn recipe(plan: &Value) -> BTreeSet<String> {
     let units = plan["units"].as_array().expect("a plan lists units");
@@ -37,8 +42,7 @@ fn recipe(plan: &Value) -> BTreeSet<String> {
     let mut waiting: Vec<&Value> = units.iter().filter(|unit| is_rocksdb(unit)).collect();
     let mut recipe = BTreeSet::new();
     while let Some(unit) = waiting.pop() {
-        let line = format!("{} {} {} {}", unit["pkg_id"], unit["mode"], unit["features"], unit["profile"]);
-        if recipe.insert(line) {
+        if recipe.insert(line(unit)) {
             let below = unit["dependencies"].as_array().into_iter().flatten();
             let indices =
                 below.filter_map(|edge| edge["index"].as_u64()).filter_map(|at| usize::try_from(at).ok());
@@ -58,6 +62,16 @@ fn one_rocksdb_serves_every_command() {
         let different: Vec<_> = wanted.symmetric_difference(&found).collect();
         assert!(different.is_empty(), "cargo {command:?} would compile RocksDB again: {different:#?}");
     }
+}
+
+#[test]
+fn the_tests_take_what_was_built_as_it_is() {
+    let [built, tested] = [COMMANDS[0], COMMANDS[1]].map(|command| {
+        let plan = plan(command);
+        plan["units"].as_array().expect("a plan lists units").iter().map(line).collect::<BTreeSet<_>>()
+    });
+    let again: Vec<_> = built.difference(&tested).collect();
+    assert!(again.is_empty(), "tests turn on more features of these; do so in tests/Cargo.toml: {again:#?}");
 }
 
 #[test]
