@@ -17,3 +17,9 @@ pub mod proxy;
 pub mod raw;
 pub mod rows;
 pub mod words;
+
+/// Says that this machine lacks what a test needs: past the test runner, which shows nothing of tests that pass.
+pub fn did_not_run(what: &str) {
+    let line = format!("\nDID NOT RUN: {what}\n");
+    std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).expect("somebody listens");
+}

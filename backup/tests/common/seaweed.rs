@@ -100,7 +100,10 @@ impl Seaweed {
 
     fn begin(bucket: &str, turn: &'static (Mutex<bool>, Condvar)) -> Option<Self> {
         let Some(weed) = weed() else {
-            eprintln!("SKIPPED: no SeaweedFS here, so nothing was tried against a real S3 server");
+            // Not `eprintln!`, which nobody sees of a test that passes.
+            let test = std::thread::current().name().unwrap_or_default().to_owned();
+            let line = format!("\nDID NOT RUN: {test}: there is no SeaweedFS here\n");
+            std::io::stderr().write_all(line.as_bytes()).unwrap();
             return None;
         };
         let turn = Turn::take(turn);

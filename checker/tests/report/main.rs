@@ -44,7 +44,9 @@ fn missing(opened: &browser::Opened) -> Vec<String> {
 fn browser() -> Option<std::path::PathBuf> {
     let found = browser::chromium();
     if found.is_none() {
-        println!("SKIPPED: chromium is not installed (apt-get install chromium), so no page was opened");
+        // Not `println!`, which nobody sees of a test that passes.
+        let line = b"\nDID NOT RUN: a page in a browser: there is none here (apt-get install chromium)\n";
+        std::io::Write::write_all(&mut std::io::stderr(), line).expect("somebody listens");
     }
     found
 }

@@ -131,7 +131,7 @@ async fn a_full_disk_at_the_start() {
         assert!(said.contains(&data.display().to_string()) && !said.contains("panicked"), "{said}");
         return;
     }
-    eprintln!("SKIPPED: this machine lets us mount nothing, so no disk can be full");
+    flotilla_tests::did_not_run("a full disk: this machine lets us mount nothing");
 }
 
 /// `flotilla up` or `down` in a directory.

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
 use flotilla_tests::cluster::binary::{flotilla, run};
 use flotilla_tests::cluster::eventually;
+use flotilla_tests::did_not_run;
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
@@ -31,11 +31,6 @@ const GONE_MAX: Duration = Duration::from_secs(10);
 async fn list() -> String {
     let _turn = TURN.lock().await;
     run(&["chaos", "--list"]).await.expect(0, &["this machine lets us have"]).out
-}
-
-/// Says it past the test runner, which shows nothing of tests that pass.
-fn did_not_run(what: &str) {
-    std::io::stderr().write_all(format!("\nDID NOT RUN: {what}\n").as_bytes()).expect("somebody listens");
 }
 
 /// Whether this machine lets a test have all this. If not, that is said.

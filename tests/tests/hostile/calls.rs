@@ -122,7 +122,9 @@ async fn lying_lengths(at: &str) {
 
 // 64 MiB of zeros in 64 KiB, for a service that may or may not decompress.
 async fn bombs(at: &str) {
-    let Some(bomb) = gzipped_zeros() else { return eprintln!("SKIPPED: no gzip on this machine") };
+    let Some(bomb) = gzipped_zeros() else {
+        return flotilla_tests::did_not_run("a bomb: there is no gzip here");
+    };
     for path in [COMMAND, STREAM, "/flotilla.raft.v1.RaftService/Vote"] {
         for flag in [0, 1, 2, 255] {
             let mut raw = Raw::greet(at, &[]).await;
