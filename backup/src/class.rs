@@ -96,6 +96,8 @@ impl Failure {
 fn class(status: StatusCode, code: &str, create_only: bool) -> Class {
     match (status.as_u16(), code) {
         (501, _) => Class::Unknown,
+        // A migration store whose own keys are refused.
+        (502, "StoreDenied") => Class::Denied,
         (408 | 429 | 500.., _) | (_, "SlowDown" | "RequestTimeout") => Class::Busy,
         (409 | 412, _) if create_only => Class::Exists,
         (412, _)

@@ -6,8 +6,12 @@ mod common;
 
 use std::time::Duration;
 
+use common::proxy::Fault;
+use common::seaweed::Seaweed;
 use common::{BUCKET, credentials, impatient};
 use flotilla_backup::{Credentials, Location, MigrationStore, ServerOptions, Target};
+use reqwest::Method;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -43,4 +47,57 @@ async fn a_crowd_that_asks_nothing_keeps_nobody_out() {
     }
     stop.cancel();
     timeout(SOON, serving).await.expect("nobody holds up the end").unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_store_whose_keys_cannot_write_says_so_beforehand() {
+    let fake = common::fake::start().await;
+    let read_only = |seen: &common::proxy::Seen| match &seen.method[..] {
+        "PUT" => Fault::Status(403, "AccessDenied"),
+        _ => Fault::Pass,
+    };
+    let proxy = common::proxy::start(&fake.endpoint, read_only).await;
+    let url = common::migration_store(&proxy.endpoint, Duration::from_secs(60), None).await;
+    let location = Location { url, ..Location::default() };
+    let target = Target::with(&location, &Credentials::default(), impatient()).unwrap();
+    let error = target.check_writable().await.unwrap_err();
+    assert_eq!((error.code(), error.is_retryable()), ("target_denied", false), "{error}");
+}
+
+/// A request that must succeed; gives the ETag and the JSON of its answer, as far as it has them.
+async fn ask(method: Method, url: &str, body: Vec<u8>) -> (String, Value) {
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let request = client.request(method, url).header("content-type", "application/json").body(body);
+    let answer = request.send().await.unwrap().error_for_status().unwrap();
+    let etag = answer.headers().get("etag").map_or("", |etag| etag.to_str().unwrap()).to_owned();
+    (etag, serde_json::from_slice(&answer.bytes().await.unwrap()).unwrap_or_default())
+}
+
+/// Somebody who knows nothing of files sends a dump as one object: whole, or in parts. Each call meets a store that has just started.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_plain_protocol_will_do_and_no_store_remembers_anything() {
+    let Some(server) = Seaweed::start(BUCKET) else { return };
+    let call = async |method, path: &str, body: Value| {
+        let store = common::migration_store(&server.endpoint(), Duration::from_secs(60), None).await;
+        ask(method, &format!("{store}/api/v2/migration{path}"), body.to_string().into()).await.1
+    };
+    let send =
+        async |url: &Value, bytes: &[u8]| ask(Method::PUT, url.as_str().unwrap(), bytes.into()).await.0;
+    let dump = common::bytes(6 * common::MIB);
+    for in_parts in [false, true] {
+        let made = call(Method::POST, "", json!({})).await;
+        let id = made["id"].as_str().unwrap();
+        if in_parts {
+            let begun = call(Method::PUT, &format!("/{id}/multipart"), json!({ "part_count": 2 })).await;
+            let (urls, (first, second)) = (&begun["multipart_urls"], dump.split_at(5 * common::MIB));
+            let etags = json!({ "2": send(&urls["2"], second).await, "1": send(&urls["1"], first).await });
+            let all =
+                json!({ "multipart_upload_id": begun["multipart_upload_id"], "multipart_etags": etags });
+            call(Method::PUT, &format!("/{id}/multipart/complete"), all).await;
+        } else {
+            send(&made["upload_url"], &dump).await;
+        }
+        call(Method::PUT, &format!("/{id}/uploaded"), json!({})).await;
+        assert!(server.read_object(BUCKET, &format!("store/{id}/dump.kvd")).unwrap() == dump);
+    }
 }

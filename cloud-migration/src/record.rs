@@ -322,7 +322,19 @@ impl Record {
     /// Whether any group may still be read-only because of this migration.
     pub fn holds_freeze(&self) -> bool {
         let owed = self.compensations.iter().any(|owed| owed.undo() == Undo::Thaw);
-        owed || self.freeze.is_some_and(|freeze| freeze.ended_ms == 0)
+        owed || self.needs_freeze()
+    }
+
+    /// Whether its groups are to be read-only now.
+    pub fn needs_freeze(&self) -> bool {
+        self.freeze.is_some_and(|freeze| freeze.ended_ms == 0)
+    }
+
+    /// How long to wait, in milliseconds, for whoever it cannot go on without, be it a node, a group or the store; none: no writer waits
+    /// meanwhile. It is what groups had to become read-only: a cluster that takes no writes for the sake of the dead helps nobody.
+    pub fn frozen_patience_ms(&self) -> Option<u64> {
+        let options = self.options.clone().unwrap_or_default().filled();
+        self.needs_freeze().then_some(options.node_timeout_ms.max(options.freeze_timeout_ms))
     }
 
     /// The folder of its files below the target's prefix: `m<id>-a<attempt>-<cluster>`, with the start of the cluster's id,

@@ -66,7 +66,7 @@ async fn readyz(State(replicas): State<Replicas>) -> (StatusCode, &'static str) 
 async fn metrics(State(replicas): State<Replicas>) -> String {
     let local = replicas.node();
     let mut page = render(&status::node(&replicas, None));
-    for (name, kind, help, samples) in local.meters.samples(&local.jobs.now()) {
+    for (name, kind, help, samples) in local.meters.samples(&local.jobs.now(), local.env.clock.now_ms()) {
         page.metric(name, kind, help, samples);
     }
     page.0

@@ -18,6 +18,8 @@ mod doors;
 mod flow;
 #[path = "migration/freeze.rs"]
 mod freeze;
+#[path = "migration/gone.rs"]
+mod gone;
 #[path = "migration/lost.rs"]
 mod lost;
 #[path = "migration/refused.rs"]

@@ -31,10 +31,11 @@ const FILE_BYTES_MAX: usize = 512;
 type Answer<T> = Result<Json<T>, Refused>;
 type Shared = State<MigrationStore>;
 
-/// Whether whoever asks may make migrations here, and the bucket can be reached.
+/// Whether whoever asks may make migrations here, and the bucket takes what is written.
 pub async fn status(State(store): Shared, headers: HeaderMap) -> Answer<serde_json::Value> {
     store.admit(&headers)?;
     store.inner.target.check_listable().await?;
+    store.inner.target.probe().await?;
     Ok(Json(serde_json::json!({ "status": "ready" })))
 }
 

@@ -117,6 +117,11 @@ impl Target {
         if self.has_manifest().await? {
             return Err(BackupError::Exists { key: MANIFEST_NAME.to_owned() });
         }
+        self.probe().await
+    }
+
+    /// Writes an object, reads it back and deletes it.
+    pub(crate) async fn probe(&self) -> Result<(), BackupError> {
         let probe = format!("probe-{:016x}", rand::rng().random::<u64>());
         let written = Bytes::from_static(b"flotilla was here");
         self.put(&probe, written.clone(), false).await?;

@@ -128,7 +128,7 @@ pub fn accepted(answer: ChangeResponse) -> Result<ChangeResponse> {
     let (verdict, mut message) = (answer.verdict(), answer.message.clone());
     if let Some(failure) = &answer.failure {
         let again = if failure.retryable { "; the same may help later" } else { "" };
-        message = format!("{message} ({}{again})", failure.code);
+        message = format!("{message} ({}, in {}{again})", failure.code, failure.phase());
     }
     match verdict {
         Verdict::Accepted => Ok(answer),

@@ -15,8 +15,10 @@ use crate::{exit, output, table};
 const PAUSE: Duration = Duration::from_millis(300);
 /// How long a stream may be silent: nodes speak twice a second.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// How long to wait for the next thing to be tidied up. What a dead node or a store that is gone owes may stay for ever.
+const TIDYING_MAX: Duration = Duration::from_secs(15);
 
-/// Follows one migration until it is over and tidied up. With `--json` a line for each change.
+/// Follows one migration until it is over and tidied up, as far as that goes now. With `--json` a line for each change.
 pub async fn follow(common: &Common, asker: &Asker, id: u64) -> Result<()> {
     let Some(first) = get(asker, id).await?.record else {
         return Err(exit::no(if id == 0 {
@@ -25,18 +27,18 @@ pub async fn follow(common: &Common, asker: &Asker, id: u64) -> Result<()> {
             format!("there is no migration {id}")
         }));
     };
-    let mut telling = Telling { json: common.json, bar: None, last: None, said: None, began: None };
+    let mut telling = Telling { json: common.json, ..Telling::default() };
     let id = first.id;
     telling.tell(&first, &[])?;
     let mut turn = 0usize;
     let mut last = first;
-    while last.is_owed() {
+    while telling.goes_on(&last) {
         let address = &common.endpoints.0[turn % common.endpoints.0.len()];
         turn = turn.wrapping_add(1);
         if let Some(newest) = listen(asker, address, id, &mut telling).await? {
             last = newest;
         }
-        if last.is_owed() {
+        if telling.goes_on(&last) {
             tokio::time::sleep(PAUSE).await;
             // Whoever was followed may have gone; if nobody answers any more, this says so.
             last = get(asker, id)
@@ -61,7 +63,9 @@ async fn listen(asker: &Asker, address: &str, id: u64, telling: &mut Telling) ->
         tokio::time::timeout(SILENCE_MAX, stream.message()).await
     {
         telling.tell(&record, &work)?;
-        last = Some(record);
+        if !telling.goes_on(last.insert(record)) {
+            break;
+        }
     }
     Ok(last)
 }
@@ -73,6 +77,7 @@ fn ended(common: &Common, record: &Record) -> Result<()> {
     if record.state() == State::Done { Ok(()) } else { Err(exit::told_no()) }
 }
 
+#[derive(Default)]
 struct Telling {
     json: bool,
     bar: Option<Progress>,
@@ -81,9 +86,21 @@ struct Telling {
     said: Option<State>,
     /// When bytes of the present state were first seen, and how many there were.
     began: Option<(State, Instant, u64)>,
+    /// How many things were to be tidied up, and since when.
+    tidying: Option<(usize, Instant)>,
 }
 
 impl Telling {
+    /// Whether more is to be waited for. Thaws always are: the owner sees to their end.
+    fn goes_on(&mut self, record: &Record) -> bool {
+        if !record.state().is_terminal() || record.holds_freeze() {
+            return true;
+        }
+        let owed = record.compensations.len();
+        self.tidying.take_if(|(before, _)| *before != owed);
+        owed > 0 && self.tidying.get_or_insert((owed, Instant::now())).1.elapsed() < TIDYING_MAX
+    }
+
     fn tell(&mut self, record: &Record, work: &[WorkResponse]) -> Result<()> {
         let stale = self.last.as_ref().is_some_and(|last| last.revision > record.revision);
         if stale {

@@ -124,10 +124,12 @@ fn is_due(record: &Record) -> bool {
     let until = record.options.as_ref().map_or(FreezeUntil::Dumped, |options| options.freeze_until());
     let proven = record.groups.iter().all(|group| group.proven);
     let planned = record.groups.iter().all(|group| group.planned_all);
+    let dumped = planned && totals.files_dumped >= totals.files;
     state.is_terminal()
         || match until {
             FreezeUntil::Pinned => state >= State::Dump && planned && proven,
-            FreezeUntil::Dumped => state >= State::Upload,
+            // Not only in upload: that begins with a request to the store, for which writers are not to wait.
+            FreezeUntil::Dumped => state >= State::Upload || state == State::Dump && dumped && proven,
             FreezeUntil::Uploaded => state >= State::Upload && totals.files_done == totals.files && proven,
             FreezeUntil::Done => false,
         }

@@ -123,6 +123,7 @@ impl Meters {
     pub fn samples(
         &self,
         known: &Known,
+        now_ms: u64,
     ) -> Vec<(&'static str, &'static str, &'static str, Vec<(String, u64)>)> {
         let newest = known.records.values().next_back();
         let one = |value: u64| vec![(String::new(), value)];
@@ -133,7 +134,9 @@ impl Meters {
         };
         let (dump_speed, send_speed) = self.speeds();
         let read_only = newest.and_then(|record| record.freeze).map_or(0, |freeze| {
-            if freeze.thawed_ms > 0 { freeze.thawed_ms.saturating_sub(freeze.started_ms) } else { 0 }
+            // While it lasts is when an alarm needs it.
+            let until_ms = if freeze.thawed_ms > 0 { freeze.thawed_ms } else { now_ms };
+            until_ms.saturating_sub(freeze.started_ms)
         });
         let progress = one(newest.map_or(0, |record| record.progress.into()));
         vec![
@@ -159,7 +162,7 @@ impl Meters {
             (
                 "migration_read_only_milliseconds",
                 "gauge",
-                "How long the newest migration kept writes away.",
+                "How long the newest migration has kept writes away.",
                 one(read_only),
             ),
             (

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{post, put};
 use axum::{Json, Router};
 use flotilla_cloud_migration::view::View;
-use flotilla_cloud_migration::{Failure, FreezeUntil, Options, Target};
+use flotilla_cloud_migration::{FreezeUntil, Options, Target};
 use flotilla_proto::migration_v1::{StartRequest, Verdict};
 use serde::Deserialize;
 use serde_json::json;
@@ -59,8 +59,9 @@ async fn start(
             (Verdict::Accepted, None) => Json(json!({ "id": answer.id })).into_response(),
             (verdict, _) => {
                 let mut body = json!({ "error": answer.message, "id": answer.id });
-                if let Some(Failure { code, retryable, .. }) = answer.failure {
-                    (body["code"], body["retryable"]) = (code.into(), retryable.into());
+                if let Some(failure) = answer.failure {
+                    body["phase"] = failure.phase().name().into();
+                    (body["code"], body["retryable"]) = (failure.code.into(), failure.retryable.into());
                 }
                 (status(verdict), Json(body)).into_response()
             }

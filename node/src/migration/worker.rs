@@ -15,7 +15,7 @@ use flotilla_types::GroupId;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -82,8 +82,7 @@ fn pin(replicas: &Replicas, known: &Known, pinned: &mut BTreeSet<(u64, u64)>) {
 
 fn is_to_pin(record: &Record) -> bool {
     let until = record.options.as_ref().map_or(FreezeUntil::Dumped, |options| options.freeze_until());
-    let frozen = record.freeze.is_some_and(|freeze| freeze.ended_ms == 0);
-    until == FreezeUntil::Pinned && frozen && !record.state().is_terminal()
+    until == FreezeUntil::Pinned && record.needs_freeze() && !record.state().is_terminal()
 }
 
 /// Starts what is this node's, and stops what no longer is.
@@ -164,6 +163,8 @@ struct Store {
     arrived: u64,
     /// How often it has failed since.
     failures: u32,
+    /// When it did so first.
+    failing_since: Option<Instant>,
 }
 
 impl Store {
@@ -173,14 +174,16 @@ impl Store {
         let there = |file: &File| parts(file) + u64::from(file.stage() == Stage::Done);
         let arrived: u64 = files.iter().map(there).sum();
         if arrived > self.arrived {
-            *self = Self { arrived, failures: 0 };
+            *self = Self { arrived, ..Self::default() };
         }
     }
 
-    /// A store that may come back is waited for; one that says no is believed.
-    fn failed(&mut self, error: &BackupError) -> Trouble {
+    /// A store that may come back is waited for, though not for long by writers; one that says no is believed.
+    fn failed(&mut self, record: &Record, error: &BackupError) -> Trouble {
         self.failures += 1;
-        if error.is_retryable() && self.failures <= STORE_TRIES {
+        let failing = self.failing_since.get_or_insert_with(Instant::now).elapsed();
+        let is_late = record.frozen_patience_ms().is_some_and(|ms| failing >= Duration::from_millis(ms));
+        if error.is_retryable() && self.failures <= STORE_TRIES && !is_late {
             return Trouble::Passing(error.to_string());
         }
         Trouble::Hopeless(target::failure(error, State::Upload))
@@ -271,16 +274,24 @@ impl Carrying {
         if !group.planned_all {
             return self.plan(&record).await;
         }
-        let files = self.reporter.files(id).await?;
-        let own = files.into_iter().filter(|file| file.gid == gid);
+        let own = self.files().await?;
         match record.state() {
-            State::Dump => self.dump(&record, own).await,
-            State::Upload => self.send(&record, own.collect()).await,
+            State::Dump => self.dump(&record, own.into_iter()).await,
+            State::Upload => self.send(&record, own).await,
             _ => {
                 let _ = timeout(LOOK_INTERVAL, known.changed()).await;
                 Ok(())
             }
         }
+    }
+
+    /// The group's files, as the record has them now. What has arrived speaks for the store.
+    async fn files(&self) -> Result<Vec<File>, Trouble> {
+        let (id, gid, _) = self.piece;
+        let mut files = self.reporter.files(id).await?;
+        files.retain(|file| file.gid == gid);
+        self.store.lock().look(&files);
+        Ok(files)
     }
 
     async fn plan(&self, record: &Record) -> Result<(), Trouble> {
@@ -339,9 +350,8 @@ impl Carrying {
     /// of as many that have arrived.
     async fn send(&self, record: &Record, files: Vec<File>) -> Result<(), Trouble> {
         let gid = self.piece.1;
-        self.store.lock().look(&files);
         let sender = self.senders.of(&self.replicas, record);
-        let sender = sender.map_err(|error| self.store.lock().failed(&error))?;
+        let sender = sender.map_err(|error| self.store.lock().failed(record, &error))?;
         let rest: Vec<File> = files.into_iter().filter(|file| file.stage() != Stage::Done).collect();
         let at_a_time = 4 * record.options.clone().unwrap_or_default().filled().parallel_parts as usize;
         let sending: Vec<BoxFuture<'_, Result<(), Trouble>>> = rest
@@ -370,7 +380,9 @@ impl Carrying {
                     warn!(migration = id, file = file.index, %error, "a local file is made again");
                     let _ = carrier.remove(id, file.index);
                 }
-                return Err(self.store.lock().failed(&error));
+                // Much may have arrived since it failed last.
+                self.files().await?;
+                return Err(self.store.lock().failed(record, &error));
             }
         }
         self.replicas.node().meters.problem("");
@@ -409,7 +421,7 @@ impl Senders {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_cloud_migration::Upload;
+    use flotilla_cloud_migration::{Freeze, Upload};
 
     use super::*;
 
@@ -421,11 +433,28 @@ mod tests {
         let mut store = Store::default();
         for parts in 1..4 {
             store.look(&[sent(parts)]);
-            let goes_on = (0..STORE_TRIES).all(|_| matches!(store.failed(&busy), Trouble::Passing(_)));
+            let goes_on = (0..STORE_TRIES)
+                .all(|_| matches!(store.failed(&Record::default(), &busy), Trouble::Passing(_)));
             assert!(goes_on, "{parts} parts arrived");
         }
         store.look(&[sent(1)]);
-        assert!(matches!(store.failed(&busy), Trouble::Hopeless(_)), "it loses and takes the same again");
+        assert!(
+            matches!(store.failed(&Record::default(), &busy), Trouble::Hopeless(_)),
+            "it loses and takes the same again"
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writers_wait_for_a_store_no_longer_than_for_a_group() {
+        let busy = BackupError::Busy { doing: String::new(), said: String::new() };
+        let frozen = Record { freeze: Some(Freeze::default()), ..Record::default() };
+        let mut store = Store::default();
+        for seconds in [29, 1] {
+            assert!(matches!(store.failed(&frozen, &busy), Trouble::Passing(_)));
+            sleep(Duration::from_secs(seconds)).await;
+        }
+        assert!(matches!(store.failed(&Record::default(), &busy), Trouble::Passing(_)), "nobody waits");
+        assert!(matches!(store.failed(&frozen, &busy), Trouble::Hopeless(_)));
     }
 
     #[test]

@@ -28,6 +28,7 @@ pub struct Builder {
     shards: u32,
     zones: Vec<String>,
     settings: BTreeMap<String, String>,
+    variables: Vec<(String, String)>,
     weather: Option<Weather>,
     http: bool,
 }
@@ -42,7 +43,8 @@ impl Default for Builder {
             ("balance_replicas_after_ms", 0),
         ];
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_string())).into();
-        Self { nodes: 3, controllers: 3, shards: 10, zones: Vec::new(), settings, weather: None, http: false }
+        let (zones, variables) = Default::default();
+        Self { nodes: 3, controllers: 3, shards: 10, zones, settings, variables, weather: None, http: false }
     }
 }
 
@@ -71,6 +73,12 @@ impl Builder {
     pub fn setting(mut self, name: &str, value: impl Display) -> Self {
         self.settings.insert(name.to_owned(), value.to_string());
         self
+    }
+
+    /// Variables in the environment of every node.
+    pub fn variables(self, variables: &[(&str, &str)]) -> Self {
+        let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+        Self { variables: variables.iter().map(owned).collect(), ..self }
     }
 
     /// Snapshots after every few entries.
@@ -146,6 +154,7 @@ impl Builder {
             shards: self.shards,
             zone: zones.get(&node).cloned().unwrap_or_default(),
             settings: settings.clone(),
+            variables: self.variables.clone(),
         };
         let nodes: BTreeMap<_, _> = ids.map(|node| (node, NodeProcess::new(plan(node), dir))).collect();
         for (node, process) in &nodes {

@@ -19,4 +19,11 @@ impl Cluster {
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
         (status.unwrap_or_else(|| panic!("{what}: {head}")), body.to_owned())
     }
+
+    /// One sample of a node's metrics, without the project's prefix and with its labels.
+    pub async fn metric(&self, node: u64, name: &str) -> u64 {
+        let (_, page) = self.http(node, "GET /metrics", "").await;
+        let value = |line: &str| line.strip_prefix(&format!("flotilla_{name} "))?.parse().ok();
+        page.lines().find_map(value).unwrap_or_else(|| panic!("node {node} has no {name}: {page}"))
+    }
 }

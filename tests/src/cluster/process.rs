@@ -39,6 +39,8 @@ pub struct NodePlan {
     pub zone: String,
     /// Settings, as TOML.
     pub settings: String,
+    /// Variables in its environment.
+    pub variables: Vec<(String, String)>,
 }
 
 /// A node process, running or not. Dropping it kills the process.
@@ -82,6 +84,7 @@ impl NodeProcess {
         for name in binary::outside_settings() {
             command.env_remove(name);
         }
+        command.envs(self.plan.variables.iter().cloned());
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a file can be shared")).stderr(log);
         *child = Some(command.spawn().expect("the binary can be started"));
     }

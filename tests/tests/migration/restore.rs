@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use flotilla_client::{Client, ClientError};
+use flotilla_tests::cluster::eventually;
 use flotilla_tests::proxy::{Proxy, Weather};
 use serde_json::Value;
 
@@ -142,6 +143,30 @@ async fn what_is_damaged_is_not_restored() {
 
     // Mended, it goes into the very cluster that refused it.
     stage.restore("bad").await.expect(0, &["the cluster serves"]);
+    assert_eq!(stage.export().await, all);
+}
+
+/// The store goes away half-way: the operator hears that nothing is served, and how to get out of that.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_stays_open_says_so_and_can_be_given_up() {
+    let Some((store, all)) = dumped("open").await else { return };
+    let proxy = Proxy::start(store.address(), Weather::default()).await;
+    proxy.hold_answers_after(KEYS * 250);
+    store.write_keys("keys", SECRET_KEY, &proxy.address());
+    let stage = Stage::empty(store, 4, &[(1, &[1, 2, 3])]).await;
+    let leaving = async {
+        let begun = async || stage.logs().contains("restore begun").then_some(()).ok_or("not yet".to_owned());
+        eventually("the restore begins", PATIENCE, begun).await;
+        drop(proxy);
+    };
+    let (run, ()) = tokio::join!(stage.restore("open"), leaving);
+    run.expect(1, &["target_unreachable", "stays open", "--abandon", "may help later"]);
+    let client = stage.cluster.client_with(Duration::from_secs(1)).await;
+    assert!(client.get("key7").await.is_err(), "something is served");
+    stage.cluster.flotilla(&["migration", "restore", "--abandon"]).await.expect(0, &["given up"]);
+    assert!(stage.export().await.is_empty());
+    stage.store.write_keys("keys", SECRET_KEY, &stage.store.address());
+    stage.restore("open").await.expect(0, &["the cluster serves"]);
     assert_eq!(stage.export().await, all);
 }
 

@@ -17,7 +17,7 @@ use tracing::warn;
 use super::perform::{Outcome, Owner, failure};
 
 /// Once writes go on, whoever has what is left to send is waited for this many times longer.
-const ALONE_TIMES: u32 = 30;
+const ALONE_TIMES: u64 = 30;
 
 impl Owner {
     /// What a node says of its work; none if it does not answer.
@@ -99,7 +99,7 @@ impl Owner {
         let until = record.options.clone().unwrap_or_default().freeze_until();
         // Every replica has pinned then; one that has not says so, and the next one is asked.
         let elsewhere = until == FreezeUntil::Pinned && group.readers().any(|node| node != group.node);
-        let why = if is_frozen(record) || elsewhere {
+        let why = if record.needs_freeze() || elsewhere {
             warn!(
                 migration = record.id,
                 node = group.node,
@@ -130,18 +130,8 @@ impl Owner {
     }
 }
 
-fn is_frozen(record: &Record) -> bool {
-    record.freeze.is_some_and(|freeze| freeze.ended_ms == 0)
-}
-
-/// How long somebody silent without whom it cannot go on is waited for. As long as groups are read-only, not longer than they had to
-/// become so: a cluster that serves nothing for the sake of a dead group helps nobody.
+/// How long somebody silent without whom it cannot go on is waited for.
 fn lost_after(record: &Record) -> Duration {
-    let options = record.options.clone().unwrap_or_default().filled();
-    let patience = Duration::from_millis(options.node_timeout_ms);
-    if is_frozen(record) {
-        patience.max(Duration::from_millis(options.freeze_timeout_ms))
-    } else {
-        patience.saturating_mul(ALONE_TIMES)
-    }
+    let patience_ms = record.options.clone().unwrap_or_default().filled().node_timeout_ms;
+    Duration::from_millis(record.frozen_patience_ms().unwrap_or(patience_ms.saturating_mul(ALONE_TIMES)))
 }

@@ -26,7 +26,7 @@ use crate::replicas::Replicas;
 
 /// How long a group stays read-only when it hears nothing of the owner: longer than finding a new one takes.
 pub(super) const FREEZE_LEASE: Duration = Duration::from_secs(30);
-/// How long a target that does not answer is asked before the migration gives up.
+/// How long a target that does not answer is asked before the migration gives up, while no writer waits for it.
 const TARGET_PATIENCE: Duration = Duration::from_secs(120);
 /// How long after a thaw its freeze comes again on a simulation's bad days.
 const LATE: Duration = Duration::from_millis(300);
@@ -138,7 +138,8 @@ impl Owner {
 
     /// A target that does not answer is given time; one that says no is believed.
     fn at_target(&self, record: &Record, error: &BackupError, waited: Duration) -> Outcome {
-        if error.is_retryable() && waited < TARGET_PATIENCE {
+        let patience = record.frozen_patience_ms().map_or(TARGET_PATIENCE, Duration::from_millis);
+        if error.is_retryable() && waited < patience {
             return Outcome::Again(error.to_string());
         }
         Outcome::Fail(target::failure(error, record.state()))
@@ -305,7 +306,7 @@ impl Owner {
 
     /// Lets the groups' leases begin anew while the freeze is on, in the background: nothing waits for it.
     pub fn renew_freezes(&self, record: &Record) {
-        let Some(pinned) = record.freeze.filter(|freeze| freeze.ended_ms == 0) else { return };
+        let Some(pinned) = record.freeze.filter(|_| record.needs_freeze()) else { return };
         for group in record.groups.iter().filter(|group| Group::is_frozen(group)) {
             let (peers, gid) = (self.replicas.node().peers.clone(), GroupId(group.gid));
             self.replicas.node().env.spawner.spawn(async move {

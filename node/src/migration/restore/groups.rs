@@ -104,12 +104,11 @@ impl Restore {
             match self.step(gid, Step::Open(self.config.num)).await {
                 // Published in the meantime, by somebody else.
                 Err(_) if self.place(gid, 0, ShardId(0)).await.is_ok_and(|place| place.published) => {}
-                Err(error) => {
-                    if error.is_hopeless() {
-                        self.abandon(&error.to_string()).await?;
-                    }
+                Err(error) if error.is_hopeless() => {
+                    self.abandon(&error.to_string()).await?;
                     return Err(error);
                 }
+                Err(error) => return Err(RestoreError::LeftOpen(error.into())),
                 Ok(_) => {}
             }
         }

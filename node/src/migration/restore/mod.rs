@@ -24,6 +24,7 @@ mod run;
 mod spread;
 
 use flotilla_backup::{BackupError, Incoming, Piece};
+use flotilla_cloud_migration::dump::DumpError;
 
 use crate::migration::reporter::Unreported;
 use crate::reconcile::Failure;
@@ -51,6 +52,12 @@ pub enum RestoreError {
         /// What was counted.
         found: String,
     },
+    /// One of the others, which may pass or be mended: what has been taken so far is kept.
+    #[error(
+        "{0}; the restore stays open and the cluster serves nothing: ask for the same again, which goes on where this broke off, or \
+         give it up with `flotilla migration restore --abandon`"
+    )]
+    LeftOpen(Box<Self>),
 }
 
 impl RestoreError {
@@ -61,6 +68,7 @@ impl RestoreError {
             Self::Refused(_) => "restore_refused",
             Self::Group(_) => "group_unreachable",
             Self::Differs { .. } => "restore_differs",
+            Self::LeftOpen(error) => error.code(),
         }
     }
 
@@ -70,15 +78,17 @@ impl RestoreError {
             Self::Dump(error) => error.is_retryable(),
             Self::Group(_) => true,
             Self::Refused(_) | Self::Differs { .. } => false,
+            Self::LeftOpen(error) => error.is_retryable(),
         }
     }
 
     /// Whether the same restore can never come to its end here: then it is given up at once.
     pub fn is_hopeless(&self) -> bool {
         match self {
+            Self::Dump(BackupError::Dump(DumpError::Newer { .. })) => true,
             Self::Dump(error) => error.is_verdict(),
             Self::Refused(_) | Self::Differs { .. } => true,
-            Self::Group(_) => false,
+            Self::Group(_) | Self::LeftOpen(_) => false,
         }
     }
 }

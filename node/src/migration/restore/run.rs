@@ -67,7 +67,9 @@ async fn run(replicas: &Replicas, request: RunRequest, teller: &Teller) -> Resul
     }
     match carry(&restore, &target, teller).await {
         Err(error) if error.is_hopeless() => undo(&restore, teller, error).await,
-        ended => ended,
+        // Whether that was published is not known.
+        Err(error) if teller.now().phase == "publish" => Err(error),
+        ended => ended.map_err(|error| RestoreError::LeftOpen(error.into())),
     }
 }
 
