@@ -1,7 +1,7 @@
 //! Who should lead: leaders spread evenly over the nodes, by count first, then by load.
 //!
-//! Each transfer lowers, strictly, first the sum of the squares of the nodes' counts and then, at equal counts, the greatest load by a good
-//! part. So for counts and loads that stand still it ends, and none is taken back.
+//! Each transfer lowers, strictly, first the sum of the squares of the nodes' counts and then, at equal counts, the greater load of its
+//! two nodes by a good part; where no single one does, two leaders may do so by changing places. So for counts and loads that stand still it ends, and none is taken back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,12 +42,12 @@ pub fn spread(
     let mut balance = Balance { directory, led: led.clone(), held, fit };
     let mut transfers = Vec::new();
     while transfers.len() < most
-        && let Some(next) = balance.next()
+        && let Some(next) = balance.next().filter(|next| transfers.len() + next.len() <= most)
     {
-        if let Some(led) = balance.led.get_mut(&next.gid) {
-            led.node = next.to;
+        for transfer in next {
+            balance.led.entry(transfer.gid).and_modify(|led| led.node = transfer.to);
+            transfers.push(transfer);
         }
-        transfers.push(next);
     }
     transfers
 }
@@ -60,7 +60,8 @@ struct Balance<'a, F> {
 }
 
 impl<F: Fn(&GroupRecord, u64) -> bool> Balance<'_, F> {
-    fn next(&self) -> Option<Transfer> {
+    /// One transfer, or two that are an exchange.
+    fn next(&self) -> Option<Vec<Transfer>> {
         let sums = self.sums();
         let options: Vec<_> = self.options().collect();
         let away = options.iter().filter(|(transfer, _)| self.is_drained(transfer.from));
@@ -77,13 +78,15 @@ impl<F: Fn(&GroupRecord, u64) -> bool> Balance<'_, F> {
         };
         let unclear: BTreeSet<u64> =
             self.led.values().filter(|led| led.load.is_none()).map(|led| led.node).collect();
+        let clear = || free().filter(|(one, _)| !unclear.contains(&one.from) && !unclear.contains(&one.to));
         let by_load = || {
-            let clear =
-                |transfer: &Transfer| !unclear.contains(&transfer.from) && !unclear.contains(&transfer.to);
-            let worth = free().filter(|(transfer, load)| clear(transfer) && sums.is_lighter(transfer, *load));
+            let as_even = |transfer: &Transfer| sums.of(transfer.from).0 == sums.of(transfer.to).0 + 1;
+            let worth =
+                clear().filter(|(transfer, load)| as_even(transfer) && sums.is_lighter(transfer, *load));
             worth.min_by_key(|(transfer, load)| (sums.peak(transfer, *load), transfer.gid, transfer.to))
         };
-        away.or_else(by_count).or_else(by_load).map(|(transfer, _)| *transfer)
+        let single = away.or_else(by_count).or_else(by_load).map(|(transfer, _)| vec![*transfer]);
+        single.or_else(|| sums.exchange(clear()).map(Vec::from))
     }
 
     /// Every transfer there could be, with the group's load.
@@ -126,9 +129,22 @@ impl Sums {
         from.saturating_sub(load).max(to.saturating_add(load))
     }
 
-    /// Whether a transfer leaves the counts as even as they are and takes a good part off the heavier node.
+    /// Whether so much load on a transfer's way takes a good part off the heavier node.
     fn is_lighter(&self, transfer: &Transfer, load: u64) -> bool {
-        let (from, to) = (self.of(transfer.from), self.of(transfer.to));
-        from.0 == to.0 + 1 && self.peak(transfer, load).saturating_add(from.1 / GAIN) < from.1
+        let from = self.of(transfer.from).1;
+        self.peak(transfer, load).saturating_add(from / GAIN) < from
+    }
+
+    /// The best two of these transfers, with their loads, that go opposite ways and are worth it together.
+    fn exchange<'o>(&self, options: impl Iterator<Item = &'o (Transfer, u64)>) -> Option<[Transfer; 2]> {
+        let mut ways: BTreeMap<(u64, u64), Vec<(Transfer, u64)>> = BTreeMap::new();
+        options.for_each(|option| ways.entry((option.0.from, option.0.to)).or_default().push(*option));
+        let pairs = ways.values().flatten().flat_map(|(there, heavy)| {
+            let back = ways.get(&(there.to, there.from)).into_iter().flatten();
+            back.map(|(back, light)| ([*there, *back], heavy.saturating_sub(*light)))
+        });
+        let worth = pairs.filter(|([there, _], load)| self.is_lighter(there, *load));
+        let best = worth.min_by_key(|([there, back], load)| (self.peak(there, *load), there.gid, back.gid));
+        best.map(|(pair, _)| pair)
     }
 }

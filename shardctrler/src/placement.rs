@@ -47,7 +47,8 @@ pub fn plan(directory: &Directory, health: &BTreeMap<u64, Health>, changes_max: 
     let mut hosted = view.hosted();
     plan.changes.extend(view.groups().filter_map(|group| view.redirect(group, &hosted)));
     let changing = view.groups().filter(|group| group.change.is_some());
-    let (running, stuck): (Vec<_>, Vec<_>) = changing.partition(|group| view.can_end(group));
+    let is_alive = |node| view.health(node) == Health::Alive;
+    let (running, stuck): (Vec<_>, Vec<_>) = changing.partition(|group| can_end(directory, group, is_alive));
     plan.obstacles.extend(view.same_addresses());
     plan.obstacles.extend(stuck.iter().map(|GroupRecord { gid, .. }| {
         format!("group {gid} has no majority: its members cannot change; bring back its nodes and disks")
@@ -59,6 +60,7 @@ pub fn plan(directory: &Directory, health: &BTreeMap<u64, Health>, changes_max: 
     let mut room = changes_max.saturating_sub(running.len());
     let mut groups: Vec<_> = view.groups().filter(|group| group.change.is_none()).collect();
     groups.sort_by_key(|group| (view.slack(group), group.gid));
+    let mut waiting = None;
     for group in groups {
         match view.change(group, &hosted) {
             Ok(Some(change)) if room > 0 => {
@@ -66,10 +68,11 @@ pub fn plan(directory: &Directory, health: &BTreeMap<u64, Health>, changes_max: 
                 plan.changes.push(change);
                 room -= 1;
             }
-            Ok(_) => {}
+            Ok(change) => waiting = waiting.or(change.filter(|change| change.cause() == Cause::Lost)),
             Err(obstacle) => plan.obstacles.push(obstacle),
         }
     }
+    plan.obstacles.extend(waiting.filter(|_| !running.is_empty()).map(|change| waits(&change, &running)));
     plan.room = room;
     plan
 }
@@ -111,6 +114,32 @@ pub fn balance(
         let (group, replica) = worth.max_by_key(best)?;
         Some(wish(group, to.node, replica.node, Cause::Balance))
     })
+}
+
+/// Whether most of the members from before a group's change are there, each with its disk. Without them it never ends.
+pub fn can_end(directory: &Directory, group: &GroupRecord, is_alive: impl Fn(u64) -> bool) -> bool {
+    let first_new = group.change.as_ref().map_or(0, |change| change.first_new);
+    let old = group.replicas.iter().chain(group.going()).filter(|replica| replica.member < first_new);
+    let there = |replica: &&Replica| is_alive(replica.node) && has_disk(directory, replica);
+    let (there, gone): (Vec<&Replica>, Vec<&Replica>) = old.partition(there);
+    there.len() > gone.len()
+}
+
+/// Whether the disk of a replica is still its node's.
+fn has_disk(directory: &Directory, replica: &Replica) -> bool {
+    directory.node(replica.node).is_some_and(|record| record.disk == replica.disk)
+}
+
+/// A lost replica is not replaced while these changes last, and one of them may never end by itself.
+fn waits(change: &ChangeReplicas, running: &[&GroupRecord]) -> String {
+    let running: Vec<String> = running.iter().map(|group| group.gid.to_string()).collect();
+    format!(
+        "the replica of group {} on node {} is replaced when the change of group {} has ended; if none does, see flotilla ctl groups, or \
+         raise replica-changes-max",
+        change.gid,
+        change.remove,
+        running.join(" or ")
+    )
 }
 
 struct View<'a> {
@@ -174,20 +203,6 @@ impl View<'_> {
         alive.count().cast_signed() - (group.replicas.len() / 2 + 1).cast_signed()
     }
 
-    /// Whether the disk of a replica is still its node's.
-    fn has_disk(&self, replica: &Replica) -> bool {
-        self.directory.node(replica.node).is_some_and(|record| record.disk == replica.disk)
-    }
-
-    /// Whether most of the members from before a group's change are there, each with its disk. Without them it never ends.
-    fn can_end(&self, group: &GroupRecord) -> bool {
-        let first_new = group.change.as_ref().map_or(0, |change| change.first_new);
-        let old = group.replicas.iter().chain(group.going()).filter(|replica| replica.member < first_new);
-        let there = |replica: &&Replica| self.health(replica.node) == Health::Alive && self.has_disk(replica);
-        let (there, gone): (Vec<&Replica>, Vec<&Replica>) = old.partition(there);
-        there.len() > gone.len()
-    }
-
     /// Nodes that are alive and say that they are at the same address: others reach one of them at most.
     fn same_addresses(&self) -> Vec<String> {
         let mut first = BTreeMap::new();
@@ -207,12 +222,13 @@ impl View<'_> {
         let stay: Vec<_> = group.replicas.iter().filter(|replica| replica.node != joins).copied().collect();
         let back = wish(group, 0, joins, Cause::Undo);
         let going = group.going();
-        let fine = |replica: &Replica| self.has_disk(replica) && self.must_go(replica.node).is_none();
+        let fine =
+            |replica: &Replica| has_disk(self.directory, replica) && self.must_go(replica.node).is_none();
         if !going.is_empty() && going.iter().all(fine) {
             return Some(back);
         }
         let elsewhere = self.best(group, &stay, hosted).map(|node| wish(group, node, joins, cause));
-        let may_go_back = going.is_empty() || going.iter().any(|replica| self.has_disk(replica));
+        let may_go_back = going.is_empty() || going.iter().any(|replica| has_disk(self.directory, replica));
         elsewhere.or_else(|| (cause == Cause::Lost && may_go_back).then_some(back))
     }
 

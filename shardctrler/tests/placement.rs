@@ -194,6 +194,16 @@ proptest! {
             moves += 1;
             prop_assert!(moves <= 200, "it goes on and on");
         }
+        loop {
+            let next = leadership::spread(&directory, &led, &held, fit, 2);
+            let Some(first) = next.first() else { break };
+            let heavier = |led: &BTreeMap<u64, Led>| Some(load(led, first.from)?.max(load(led, first.to)?));
+            let (before, is_exchange) = (heavier(&led), next.len() == 2 && (next[1].to, next[1].from) == (first.from, first.to));
+            next.iter().for_each(|transfer| led.get_mut(&transfer.gid).expect("led").node = transfer.to);
+            prop_assert!(!is_exchange || heavier(&led) < before, "exchanged for nothing: {:?}", next);
+            moves += next.len();
+            prop_assert!(moves <= 200, "it goes on and on");
+        }
         for (gid, Led { node, load: own }) in &led {
             let group = directory.group(*gid).expect("known");
             let others = group.replicas.iter().map(|replica| replica.node);
@@ -276,6 +286,25 @@ fn a_busy_leader_gets_a_node_for_itself_once_all_loads_are_known() {
     assert!(next(None).is_empty(), "it may be as busy");
 }
 
+#[test]
+fn two_busy_leaders_part_although_every_node_leads_as_many() {
+    let group =
+        |gid| GroupRecord { gid, replicas: vec![on(1), on(2)], initialised: true, ..GroupRecord::default() };
+    let (nodes, groups) = (vec![node(1), node(2)], (1..=4).map(group).collect());
+    let directory = Directory { nodes, groups, ..Directory::default() };
+    let next = |second, held: &[u64], most| {
+        let led = [(1, 1, 900), (2, 1, second), (3, 2, 30), (4, 2, 10)];
+        let led = led.map(|(gid, node, load)| (gid, Led { node, load: Some(load) })).into();
+        let held = held.iter().copied().collect();
+        let transfers = leadership::spread(&directory, &led, &held, |_, _| true, most);
+        transfers.iter().map(|one| (one.gid, one.to)).collect::<Vec<_>>()
+    };
+    assert_eq!(next(800, &[], 4), [(1, 2), (3, 1)], "910 and 830, and there it ends");
+    assert_eq!(next(800, &[1, 4], 4), [(2, 2), (3, 1)], "of those that may move");
+    assert!(next(800, &[], 1).is_empty(), "half of an exchange would be taken back");
+    assert!(next(100, &[], 4).is_empty(), "910 are hardly better than 1000");
+}
+
 fn node(node: u64) -> NodeRecord {
     NodeRecord { node, disk: node, address: format!("h{node}:1"), ..NodeRecord::default() }
 }
@@ -340,7 +369,10 @@ fn groups_that_lost_their_majority_hold_up_nobody() {
     let off = plan(&directory, &health, 0);
     assert!(off.changes.is_empty() && off.obstacles[2].contains("replica-changes-max is 0"), "{off:?}");
     directory.groups[0] = wiped(1, &[1]);
-    assert!(plan(&directory, &health, 1).changes.is_empty(), "this one is changing");
+    let later = plan(&directory, &health, 1);
+    assert!(later.changes.is_empty(), "this one is changing");
+    let waits = "group 3 on node 4 is replaced when the change of group 1 has ended";
+    assert!(later.obstacles.iter().any(|obstacle| obstacle.contains(waits)), "{later:?}");
 }
 
 #[test]

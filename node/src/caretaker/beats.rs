@@ -28,6 +28,9 @@ struct Heard {
     /// Since when this node leads the controller.
     since: Option<Instant>,
     nodes: BTreeMap<u64, (Instant, Beat)>,
+    /// What those beats say that their nodes lead: gid, incarnation, node, and the place in the beat. Each look asks for the leader of every
+    /// group several times.
+    claims: BTreeSet<(u64, u64, u64, usize)>,
     held: BTreeMap<u64, Instant>,
     /// When a group's replica on a node was last asked to lead, in vain.
     failed: BTreeMap<(u64, u64), Instant>,
@@ -40,19 +43,22 @@ impl Heard {
         heard.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    /// The beats of nodes that are alive.
-    fn present(&self) -> impl Iterator<Item = &Beat> {
-        let fresh = self.nodes.values().filter(|(at, _)| at.elapsed() <= AWAY_AFTER);
-        fresh.map(|(_, beat)| beat)
+    /// The beat of a node that is alive.
+    fn present(&self, node: u64) -> Option<&Beat> {
+        self.nodes.get(&node).filter(|(at, _)| at.elapsed() <= AWAY_AFTER).map(|(_, beat)| beat)
     }
 
     /// Who leads a group: of two who say so, the one of the later term.
     fn leader(&self, gid: u64, incarnation: u64) -> Option<(u64, &beat::Group)> {
-        let own = self.present().flat_map(|beat| beat.groups.iter().map(|group| (beat.node, group)));
-        let leads =
-            own.filter(|(_, group)| group.leads && (group.gid, group.incarnation) == (gid, incarnation));
+        let claims = self.claims.range((gid, incarnation, 0, 0)..=(gid, incarnation, u64::MAX, usize::MAX));
+        let leads = claims.filter_map(|(.., node, at)| Some((*node, self.present(*node)?.groups.get(*at)?)));
         leads.max_by_key(|(_, group)| group.term)
     }
+}
+
+fn claims(beat: &Beat) -> impl Iterator<Item = (u64, u64, u64, usize)> {
+    let led = beat.groups.iter().enumerate().filter(|(_, group)| group.leads);
+    led.map(|(at, group)| (group.gid, group.incarnation, beat.node, at))
 }
 
 impl Beats {
@@ -63,7 +69,14 @@ impl Beats {
 
     /// A node was heard.
     pub fn note(&self, beat: Beat) {
-        self.0.lock().nodes.insert(beat.node, (Instant::now(), beat));
+        let mut heard = self.0.lock();
+        if let Some((_, before)) = heard.nodes.remove(&beat.node) {
+            for claim in claims(&before) {
+                heard.claims.remove(&claim);
+            }
+        }
+        heard.claims.extend(claims(&beat));
+        heard.nodes.insert(beat.node, (Instant::now(), beat));
     }
 
     /// How long a node has been silent.
@@ -88,7 +101,7 @@ impl Beats {
 
     /// Whether a node is about to stop.
     pub fn is_stopping(&self, node: u64) -> bool {
-        self.0.lock().present().any(|beat| beat.node == node && beat.stopping)
+        self.0.lock().present(node).is_some_and(|beat| beat.stopping)
     }
 
     /// The node that leads a group, as far as was heard.
@@ -120,7 +133,7 @@ impl Beats {
         };
         let close = leader.lags.get(&member).is_some_and(|lag| *lag <= LEADER_LAG_MAX);
         let rests = heard.failed.get(&(group.gid, node)).is_some_and(|at| at.elapsed() <= REST);
-        close && !rests && heard.present().any(|beat| beat.node == node && !beat.stopping)
+        close && !rests && heard.present(node).is_some_and(|beat| !beat.stopping)
     }
 
     /// A group's replica on a node was asked to lead and does not.
@@ -161,6 +174,23 @@ mod tests {
     use flotilla_proto::ctrl_v1::Replica;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_latest_word_of_a_living_node_says_who_leads() {
+        let beats = Beats::default();
+        let say = |node, gid, term, leads| {
+            let groups = vec![beat::Group { gid, term, leads, ..beat::Group::default() }];
+            beats.note(Beat { node, groups, ..Beat::default() });
+        };
+        let leader = || beats.leader(&GroupRecord { gid: 7, ..GroupRecord::default() });
+        say(1, 7, 5, true);
+        say(2, 7, 4, true);
+        assert_eq!(leader(), Some(1), "of the later term");
+        say(1, 8, 9, true);
+        assert_eq!(leader(), Some(2), "node 1 leads another group now");
+        tokio::time::advance(2 * AWAY_AFTER).await;
+        assert_eq!(leader(), None);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn who_did_not_take_over_is_not_asked_again_at_once() {

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{
-    CancelMove, ChangeReplicas, Code, Configure, Drain, GetCareResponse, GroupRecord, GroupState,
+    CancelMove, ChangeReplicas, Code, Configure, Directory, Drain, GetCareResponse, GroupRecord, GroupState,
     HandOverRequest, HandOverResponse, Join, Leave, Move, MoveMany, NewGroup, Response,
     TransferLeaderRequest, get_care_response,
 };
 use flotilla_raft_store::{Group, MemberError};
-use flotilla_shardctrler::api::{Answer, ConfigAnswer, Query, settings};
-use flotilla_shardctrler::placement::Health;
+use flotilla_shardctrler::api::{Answer, Cause, ConfigAnswer, Query, settings};
+use flotilla_shardctrler::placement::{self, Health};
 use flotilla_shardctrler::{ShardCtrler, rebalance};
 use flotilla_types::{ConfigNum, GroupId, Machine, MemberId, ShardId};
 use tokio::time::{Instant, sleep};
@@ -212,9 +212,20 @@ fn unable_to_take(local: &Local, machine: &ShardCtrler, owners: &[u64]) -> Optio
     let takers: BTreeSet<u64> = changed.map(|(next, _)| *next).collect();
     takers.into_iter().find_map(|gid| {
         let group = machine.directory().group(gid).filter(|group| group.state() == GroupState::Live)?;
-        let nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.node).collect();
-        Some((gid, silent(local, missed(local, &nodes)?)))
+        Some((gid, without_majority(local, machine.directory(), group)?))
     })
+}
+
+/// Why a group has no majority just now; none: it has one.
+fn without_majority(local: &Local, directory: &Directory, group: &GroupRecord) -> Option<String> {
+    let nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.node).collect();
+    if let Some(node) = missed(local, &nodes) {
+        return Some(silent(local, node));
+    }
+    // Replicas on new disks are heard, and have no vote until a majority of the old ones gives it to them.
+    let wiped = group.change.as_ref().filter(|change| group.initialised && change.cause() == Cause::Wiped)?;
+    let has_majority = placement::can_end(directory, group, |node| !local.beats.is_silent(node));
+    (!has_majority).then(|| format!("node {} has lost its disk, and too few others are left", wiped.joins))
 }
 
 /// Why a change of a group's replicas that somebody asks for would do harm just now; what the state says of it is not looked at.
@@ -226,6 +237,13 @@ pub fn harm(local: &Local, controller: &Group<ShardCtrler>, change: &ChangeRepli
     let (gid, add, remove) = (change.gid, change.add, change.remove);
     if add != 0 && directory.node(add).is_some() && !group.is_on(add) && local.beats.is_silent(add) {
         let message = format!("add: {}; start it, or name another one", silent(local, add));
+        return Some(refused(&machine, message));
+    }
+    // One that is under way may still be taken back.
+    if group.change.is_none()
+        && let Some(why) = without_majority(local, directory, group)
+    {
+        let message = format!("gid: group {gid} has no majority that could change it: {why}; bring it back");
         return Some(refused(&machine, message));
     }
     if add != 0 || !group.is_on(remove) || group.replicas.len() == 1 {

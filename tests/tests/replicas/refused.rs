@@ -67,6 +67,11 @@ async fn b28_a_group_never_loses_its_majority_to_a_wish() {
     let run = cluster.flotilla(&["ctl", "remove-replica", "1", "3"]).await;
     run.expect(1, &["no majority", "node 4 has not been heard", "remove-replica 1 4"]);
     cluster.flotilla(&["ctl", "add-replica", "1", "4"]).await.expect(1, &["already"]);
+    // A group without a majority could carry out no change, and would be changing for ever.
+    for change in [&["add-replica", "2", "3"][..], &["remove-replica", "2", "4", "--to", "3"]] {
+        let run = cluster.flotilla(&[&["ctl"], change].concat()).await;
+        run.expect(1, &["group 2 has no majority", "node 4 has not been heard", "bring it back"]);
+    }
     cluster.flotilla(&["ctl", "transfer-leader", "1", "4"]).await.expect(1, &["has not been heard"]);
     cluster.flotilla(&["ctl", "join", "3=4"]).await.expect(1, &["no majority", "node 4 has not been heard"]);
     // Nor does a shard go to a group that has none.
@@ -92,4 +97,29 @@ async fn b28_a_group_never_loses_its_majority_to_a_wish() {
         })
         .await;
     cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn b28_no_shard_goes_to_a_group_whose_nodes_are_back_without_their_disks() {
+    let cluster = Cluster::builder().nodes(5).shards(2).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[3, 4, 5])]).await;
+    let shard = shards_of(&cluster.config(&client).await, 1)[0].to_string();
+    eventually("group 2 has reported", Duration::from_secs(30), async || {
+        let directory = cluster.directory(&client).await;
+        let known = directory.group(2).is_some_and(|group| group.initialised);
+        known.then_some(()).ok_or_else(|| format!("{directory:?}"))
+    })
+    .await;
+    cluster.kill9(&[4, 5]);
+    [4, 5].into_iter().for_each(|node| cluster.node(node).wipe());
+    cluster.restart(&[4, 5]);
+    eventually("both disks are known to be gone", Duration::from_secs(30), async || {
+        let directory = cluster.directory(&client).await;
+        let gone = directory.group(2).map_or(0, |group| group.going().len());
+        (gone == 2).then_some(()).ok_or_else(|| format!("{directory:?}"))
+    })
+    .await;
+    let run = cluster.flotilla(&["ctl", "move", &shard, "2"]).await;
+    run.expect(1, &["group 2 has no majority", "has lost its disk", "name another group"]);
 }
