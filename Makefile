@@ -69,9 +69,12 @@ sim: bootstrap ## whole clusters in one process each, from seeds: a minute of th
 	@$(ENV) scripts/progress.sh cargo build --release -p flotilla-sim $(CARGO_FLAGS)
 	@$(TARGET)/release/flotilla-sim $(or $(FLAGS),--minutes 1)
 
-night: bootstrap ## sim for NIGHT_MINUTES (480), built to need a quarter less processor time (builds apart; long)
+night: bootstrap ## seeds on the wire, on RocksDB, of B17, then sim for NIGHT_MINUTES (480), built to need a quarter less processor time (builds apart; long)
 	@$(ENV) CARGO_TARGET_DIR=$(TARGET)/night CARGO_PROFILE_RELEASE_LTO=thin CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1 \
 		CARGO_PROFILE_RELEASE_INCREMENTAL=false scripts/progress.sh cargo build --release -p flotilla-sim $(CARGO_FLAGS)
+	@$(TARGET)/night/release/flotilla-sim --wire --seeds 300
+	@$(TARGET)/night/release/flotilla-sim --rocks --seeds 300
+	@$(TARGET)/night/release/flotilla-sim --matrix --from $$(date +%s)
 	@$(TARGET)/night/release/flotilla-sim --minutes $(NIGHT_MINUTES) $(FLAGS)
 
 chaos: build ## faults on real processes, as root in network namespaces; FLAGS go to `flotilla chaos`

@@ -20,7 +20,7 @@ const fn that(name: &'static str, means: &'static str) -> Sometimes {
 }
 
 /// Everything that must happen sometimes.
-pub const ALL: [Sometimes; 44] = [
+pub const ALL: [Sometimes; 46] = [
     that("elections", "a group elected a leader after its first one"),
     that("snapshots_built", "a replica built a snapshot"),
     that("snapshots_installed", "a replica installed a snapshot of its leader"),
@@ -29,6 +29,7 @@ pub const ALL: [Sometimes; 44] = [
     that("steps_ahead", "a piece of a copy was proposed while the one before it was being recorded"),
     that("seals", "an old owner stopped serving"),
     that("dedup_hits", "a write that arrived again was answered from its session"),
+    that("session_expired_refused", "a write was refused, as its shard had forgotten what came before it"),
     that("late_writes", "a write that was done arrived once more, later and from elsewhere"),
     that("wrong_group", "a group refused a key of a shard that is not its own"),
     that("stale_config", "a request of an older configuration was refused"),
@@ -62,6 +63,7 @@ pub const ALL: [Sometimes; 44] = [
     that("fault_rot", "something on a disk rotted"),
     that("fault_wipe", "a node came back with an empty disk"),
     that("fault_store_out", "the object store was gone, and somebody asked it"),
+    that("log_purged", "a replica dropped the entries that a snapshot covers"),
     that("net_lost_request", "a request was lost"),
     that("net_duplicated", "a request arrived twice"),
     that("net_reset", "a connection broke"),

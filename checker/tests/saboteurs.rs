@@ -57,6 +57,9 @@ fn every_class_is_found_by_whom_it_should_be() {
             seeds += 1;
             let verdicts = judge_within(&history, &limits(&shape));
             assert_eq!(verdicts.disagreements, [], "{how:?} seed {seed}");
+            if verdicts.hold() {
+                complaints.push(format!("{how:?}: nobody found it in seed {seed}"));
+            }
             for verdict in verdicts.each.iter().filter(|verdict| !verdict.holds()) {
                 *found.entry(verdict.by).or_default() += 1;
             }

@@ -30,7 +30,8 @@ pub fn controller_options(_node: &Local) -> <ShardCtrler as Machine>::Options {
 /// A shard group's options; none as long as nobody said how many shards there are.
 pub fn shard_options(node: &Local, replica: ReplicaId) -> Option<<ShardKv as Machine>::Options> {
     let shards = node.topology.now().directory.shards;
-    (shards > 0).then(|| flotilla_shardkv::Options::new(replica.gid, replica.incarnation, shards))
+    let (ReplicaId { gid, incarnation, .. }, limits) = (replica, node.options.settings.kv_limits);
+    (shards > 0).then_some(flotilla_shardkv::Options { gid, incarnation, shards, limits })
 }
 
 /// A group's options from the node's settings.

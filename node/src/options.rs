@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use flotilla_raft_store::GroupLimits;
 use flotilla_shardctrler::api::settings::NODE_LOST_AFTER_MS_MIN;
+use flotilla_shardkv::KvLimits;
 use flotilla_types::limits::{MESSAGE_BYTES_MAX, SHARDS_MAX};
 use flotilla_types::{ClusterId, NodeId};
 use serde::Deserialize;
@@ -76,6 +77,10 @@ pub struct Settings {
     pub stream_in_flight_max: usize,
     /// For tests only: acknowledge writes that are not on disk. A power cut loses them.
     pub unsafe_no_fsync: bool,
+    /// No setting, so neither a flag nor in the file: replicas with different ones would come to differ. A simulation gives all of its
+    /// nodes smaller ones.
+    #[serde(skip)]
+    pub kv_limits: KvLimits,
 }
 
 impl Default for Settings {
@@ -98,6 +103,7 @@ impl Default for Settings {
             block_cache_bytes: 256 * 1024 * 1024,
             stream_in_flight_max: 4096,
             unsafe_no_fsync: false,
+            kv_limits: KvLimits::default(),
         }
     }
 }

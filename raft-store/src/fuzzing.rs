@@ -18,6 +18,7 @@ use crate::files::SystemFiles;
 use crate::log::keys::LogKey;
 use crate::log::mark::Mark;
 use crate::log::record::{AppliedState, Format, ReplicaState, Round, seal, unseal};
+use crate::log::wal;
 use crate::net::receive::Received;
 use crate::store::Store;
 
@@ -55,11 +56,11 @@ fn snapshot_meta(body: &[u8]) {
     assert_eq!(again.ok(), Some(meta));
 }
 
-/// Keys and values of the log, the mark and the identity: what the disk may hold after rot. The checksum is usually
+/// Keys and values of the log, its WAL, the mark and the identity: what the disk may hold after rot. The checksum is usually
 /// made right, or nothing would be reached behind it.
 pub fn log(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
-    match kind % 8 {
+    match kind % 9 {
         0 => drop(LogKey::decode(body).map(|key| assert_eq!(key.encode(), body))),
         1 => drop(unseal::<ReplicaState>(b"key", &Bytes::copy_from_slice(body))),
         2 => stored::<Format>(body),
@@ -67,8 +68,20 @@ pub fn log(data: &[u8]) {
         4 => stored::<ReplicaState>(body),
         5 => applied(body),
         6 => mark(body),
-        _ => identity(body),
+        7 => identity(body),
+        _ => wal(body),
     }
+}
+
+/// A file that has rotted stays rotten, whatever is written behind it.
+fn wal(body: &[u8]) {
+    // A bad place is told by what follows in another block.
+    let mut file = body[body.len() / 2..].to_vec();
+    file.resize(wal::BLOCK_BYTES, 0);
+    file.extend(body);
+    let rotted = wal::has_rotted(8, &file);
+    file.extend(body);
+    assert!(wal::has_rotted(8, &file) || !rotted);
 }
 
 /// As if `body` had been sealed under a key.

@@ -223,13 +223,18 @@ fn say(arguments: &Options, seed: u64, outcome: &Outcome) -> anyhow::Result<()> 
 
 fn summary(arguments: &Options, seed: u64, outcome: &Outcome) -> Summary {
     let wrong = outcome.violations.iter();
+    let plant = arguments.plants.plant.as_ref().map(|bug| format!(" --plant {bug}"));
     Summary {
         seed,
         violations: wrong.map(|violation| (violation.by.clone(), violation.what.clone())).collect(),
         hash: format!("{:016x}/{}", outcome.hash.0, outcome.hash.1),
         simulated_ms: u64::try_from(outcome.simulated.as_millis()).unwrap_or(u64::MAX),
         counts: outcome.counts.clone(),
-        again: format!("flotilla-sim --seed {seed}{}", arguments.overrides.words()),
+        again: format!(
+            "flotilla-sim --seed {seed}{}{}",
+            arguments.overrides.words(),
+            plant.unwrap_or_default()
+        ),
     }
 }
 

@@ -92,6 +92,8 @@ pub fn plan(drawn: Plan) -> Plan {
     plan.admins = 0;
     plan.settings = flotilla_node::Settings {
         chunk_bytes: 256,
+        // As in a large move: rows travel as tables, sessions and changes as commands.
+        bulk_bytes_min: 1,
         snapshot_log_entries: 50,
         block_cache_bytes: 1 << 20,
         ..flotilla_node::Settings::default()

@@ -10,6 +10,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use flotilla_node::Settings;
 use flotilla_proto::env::Random as _;
 use flotilla_proto::faults::site;
+use flotilla_shardkv::KvLimits;
 use flotilla_workload as workload;
 
 use crate::dice::Dice;
@@ -352,10 +353,26 @@ fn settings(dice: &Dice) -> Settings {
         election_max_ms: election_min_ms * dice.range(14, 20) / 10,
         snapshot_log_entries: dice.of(&[10, 20, 50, 100, 200_000]),
         chunk_bytes: usize::try_from(dice.of(&[1, 64, 1024, 1 << 20])).unwrap_or(1024),
-        bulk_bytes_min: usize::try_from(dice.of(&[1, 100, 1 << 20])).unwrap_or(100),
+        bulk_bytes_min: bulk_bytes_min(dice),
         moves_max: usize::try_from(dice.of(&[1, 2, 4, 8])).unwrap_or(4),
         block_cache_bytes: 1 << 20,
+        kv_limits: kv_limits(dice),
         ..Settings::default()
+    }
+}
+
+/// Every piece of rows is a table, most are, or none.
+pub(crate) fn bulk_bytes_min(dice: &Dice) -> usize {
+    usize::try_from(dice.fork("bulk", 0).of(&[1, 100, 1 << 20])).unwrap_or(100)
+}
+
+/// In a fifth of the seeds shards forget retries within a run: by age, or for want of room.
+fn kv_limits(dice: &Dice) -> KvLimits {
+    let dice = dice.fork("sessions", 0);
+    match dice.below(10) {
+        0 => KvLimits { session_window_ms: dice.range(2_000, 8_000), ..KvLimits::default() },
+        1 => KvLimits { session_rows_max: dice.range(4, 16), ..KvLimits::default() },
+        _ => KvLimits::default(),
     }
 }
 
@@ -405,4 +422,26 @@ fn load(dice: &Dice, seed: u64) -> workload::Plan {
     // Everybody at two keys, with large values and hardly a pause.
     let think = Duration::ZERO..Duration::from_millis(5);
     workload::Plan { append_keys: 1, shared_keys: 1, value_bytes: 8..5_000, think, ..usual }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One more draw from the plan's own dice shifts all later ones, and every seed of the corpus is another world. What is new takes a
+    /// [`Dice::fork`].
+    #[test]
+    fn seeds_stay_what_they_were() {
+        let drawn = |seed| {
+            let Plan { nodes, classes, faults_for, weakest, admin_pause, .. } =
+                Plan::draw(seed, &Overrides::default());
+            format!("{nodes} nodes, {classes:?} for {faults_for:?}, {weakest} is weak, {admin_pause:?}")
+        };
+        let then = [
+            "5 nodes, {} for 11.006s, 5 is weak, 50ms..300ms",
+            "4 nodes, {Wipe} for 17.528s, 2 is weak, 50ms..300ms",
+            "3 nodes, {Crash, Pause, Partition, Network, Disk, Clock, Sites} for 11.104s, 3 is weak, 50ms..1.5s",
+        ];
+        assert_eq!([1058, 900_000_076, 1_795_178_933_096].map(drawn), then);
+    }
 }

@@ -15,8 +15,8 @@ use flotilla_types::planted::Bug;
 /// Asks for planted bugs.
 #[derive(Args, Clone, Debug)]
 pub struct PlantArguments {
-    /// Plant this bug (needs a build with the feature `planted`).
-    #[arg(long)]
+    /// Plant this bug in one seed (needs a build with the feature `planted`).
+    #[arg(long, requires = "seed", conflicts_with_all = ["shrink", "seeds", "minutes", "matrix", "plants"])]
     pub plant: Option<String>,
     /// Plant every bug in turn, run seeds until it is found, and print a table.
     #[arg(long)]

@@ -21,5 +21,5 @@ pub(crate) mod rocks;
 pub(crate) mod store;
 pub(crate) mod tables;
 mod tail;
-mod wal;
+pub(crate) mod wal;
 pub(crate) mod writer;

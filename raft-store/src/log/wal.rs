@@ -15,7 +15,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::{fs, io};
 
-const BLOCK_BYTES: usize = 32 * 1024;
+pub(crate) const BLOCK_BYTES: usize = 32 * 1024;
 const HEAD_BYTES: usize = 11;
 /// The kinds of fragments that a record begins with: all of it, or its first piece.
 const BEGINNINGS: [u8; 2] = [5, 6];
@@ -39,7 +39,7 @@ pub(crate) fn check(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn has_rotted(number: u32, wal: &[u8]) -> bool {
+pub(crate) fn has_rotted(number: u32, wal: &[u8]) -> bool {
     // Used again, under a name that a power cut took back: nothing in it is needed any more, and RocksDB passes it over.
     let owner =
         wal.first_chunk().map(|[.., a, b, c, d]: &[u8; HEAD_BYTES]| u32::from_le_bytes([*a, *b, *c, *d]));

@@ -170,6 +170,7 @@ fn options(node: u64, first: bool, dice: &Dice) -> NodeOptions {
     let settings = Settings {
         snapshot_log_entries: dice.range(20, 2000),
         chunk_bytes: usize::try_from(dice.range(200, 20_000)).unwrap_or(1000),
+        bulk_bytes_min: crate::plan::bulk_bytes_min(dice),
         ..Settings::default()
     };
     NodeOptions {
