@@ -133,11 +133,7 @@ impl Meters {
             (format!("{{state=\"{state}\"}}"), u64::from(here))
         };
         let (dump_speed, send_speed) = self.speeds();
-        let read_only = newest.and_then(|record| record.freeze).map_or(0, |freeze| {
-            // While it lasts is when an alarm needs it.
-            let until_ms = if freeze.thawed_ms > 0 { freeze.thawed_ms } else { now_ms };
-            until_ms.saturating_sub(freeze.started_ms)
-        });
+        let read_only = newest.map_or(0, |record| read_only_ms(record, now_ms));
         let progress = one(newest.map_or(0, |record| record.progress.into()));
         vec![
             ("migration_progress", "gauge", "The newest migration, 0 to 100.", progress),
@@ -195,4 +191,11 @@ impl Meters {
 
 fn pending(known: &Known) -> u64 {
     known.records.values().map(|record| record.compensations.len() as u64).sum()
+}
+
+/// Also while the freeze lasts, which is when an alarm needs it.
+fn read_only_ms(record: &Record, now_ms: u64) -> u64 {
+    let Some(freeze) = record.freeze else { return 0 };
+    let until_ms = if freeze.thawed_ms > 0 { freeze.thawed_ms } else { now_ms };
+    until_ms.saturating_sub(freeze.started_ms)
 }
