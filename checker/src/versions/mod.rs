@@ -43,7 +43,7 @@ use places::Place;
 /// Judges every key, then every shard.
 pub fn check(keys: &Keys<'_>, limits: &Limits) -> Verdict {
     let mut verdict = Verdict::new("A");
-    let mut shards: BTreeMap<u32, Vec<Place>> = BTreeMap::new();
+    let mut shards: BTreeMap<u32, (Vec<Place>, Vec<&Operation>)> = BTreeMap::new();
     for (number, (key, operations)) in keys.iter().enumerate() {
         // Without their number, each key counts as a shard of its own.
         let shard = limits.shards.map_or_else(
@@ -61,11 +61,16 @@ pub fn check(keys: &Keys<'_>, limits: &Limits) -> Verdict {
         }
         match judged.wrong.or_else(|| places::key(&judged.places)) {
             Some((op, what)) => verdict.wrong(op, what),
-            None => shards.entry(shard).or_default().extend(judged.places),
+            None => {
+                let (places, all) = shards.entry(shard).or_default();
+                places.extend(judged.places);
+                all.extend(operations);
+            }
         }
     }
-    for places in shards.values() {
-        if let Some((op, what)) = places::shard(places).or_else(|| together::check(places)) {
+    for (places, all) in shards.values() {
+        let wrong = places::shard(places).or_else(|| places::signatures(all));
+        if let Some((op, what)) = wrong.or_else(|| together::check(places)) {
             verdict.wrong(op, what);
         }
     }

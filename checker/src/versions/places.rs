@@ -40,8 +40,11 @@ pub(super) fn key<'a>(places: &[Place<'a>]) -> Option<Wrong<'a>> {
 pub(super) fn shard<'a>(places: &[Place<'a>]) -> Option<Wrong<'a>> {
     changes_differ(places)
         .or_else(|| in_time(places, |place| matches!(place.kind, Kind::Change | Kind::Count)))
-        .or_else(|| one_group(places))
-        .or_else(|| configs_grow(places))
+}
+
+/// What is wrong with who answered for a shard, and at which configuration. Also an answer that has no place says that.
+pub(super) fn signatures<'a>(operations: &[&'a Operation]) -> Option<Wrong<'a>> {
+    one_group(operations).or_else(|| configs_grow(operations))
 }
 
 fn changes_differ<'a>(places: &[Place<'a>]) -> Option<Wrong<'a>> {
@@ -105,22 +108,22 @@ fn in_time<'a>(places: &[Place<'a>], is_bound: impl Fn(&Place) -> bool) -> Optio
 }
 
 /// A configuration of which somebody answered, for each answer that says so.
-fn configs<'a>(places: &[Place<'a>]) -> impl Iterator<Item = (u64, u64, &'a Operation)> {
-    places.iter().filter_map(|place| Some((place.op.returned_ns?, answer(place.op)?.config?, place.op)))
+fn configs<'a>(operations: &[&'a Operation]) -> impl Iterator<Item = (u64, u64, &'a Operation)> {
+    operations.iter().filter_map(|op| Some((op.returned_ns?, answer(op)?.config?, *op)))
 }
 
-fn configs_grow<'a>(places: &[Place<'a>]) -> Option<Wrong<'a>> {
-    let answered = Answered::of(configs(places));
-    configs(places).find_map(|(_, config, op)| {
+fn configs_grow<'a>(operations: &[&'a Operation]) -> Option<Wrong<'a>> {
+    let answered = Answered::of(configs(operations));
+    configs(operations).find_map(|(_, config, op)| {
         let (seen, by) = answered.before(op.called_ns).filter(|(seen, _)| config < *seen)?;
         let what = format!("config {config} goes back: {seen} was answered before the call");
         Some((op, format!("{what}:{}", words::operations([by, op]))))
     })
 }
 
-fn one_group<'a>(places: &[Place<'a>]) -> Option<Wrong<'a>> {
+fn one_group<'a>(operations: &[&'a Operation]) -> Option<Wrong<'a>> {
     let mut groups: BTreeMap<u64, (u64, &Operation)> = BTreeMap::new();
-    configs(places).find_map(|(_, config, op)| {
+    configs(operations).find_map(|(_, config, op)| {
         let gid = answer(op)?.gid?;
         let (other, by) = *groups.entry(config).or_insert((gid, op));
         let what = format!("groups {other} and {gid} both answered for one shard at config {config}");
