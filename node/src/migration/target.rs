@@ -51,3 +51,11 @@ pub fn failure(error: &BackupError, phase: State) -> Failure {
         retryable: error.is_retryable(),
     }
 }
+
+/// The same of a target that might have come back, but was waited for long enough: so many milliseconds, in which groups took no writes.
+pub fn given_up(error: &BackupError, phase: State, patience_ms: u64) -> Failure {
+    let message = format!(
+        "{error}; given up after {patience_ms} ms, since writers wait (a longer --freeze-timeout-ms gives it more)"
+    );
+    Failure { message, ..failure(error, phase) }
+}

@@ -182,11 +182,13 @@ impl Store {
     fn failed(&mut self, record: &Record, error: &BackupError) -> Trouble {
         self.failures += 1;
         let failing = self.failing_since.get_or_insert_with(Instant::now).elapsed();
-        let is_late = record.frozen_patience_ms().is_some_and(|ms| failing >= Duration::from_millis(ms));
-        if error.is_retryable() && self.failures <= STORE_TRIES && !is_late {
-            return Trouble::Passing(error.to_string());
+        if !error.is_retryable() || self.failures > STORE_TRIES {
+            return Trouble::Hopeless(target::failure(error, State::Upload));
         }
-        Trouble::Hopeless(target::failure(error, State::Upload))
+        match record.frozen_patience_ms().filter(|ms| failing >= Duration::from_millis(*ms)) {
+            Some(ms) => Trouble::Hopeless(target::given_up(error, State::Upload, ms)),
+            None => Trouble::Passing(error.to_string()),
+        }
     }
 }
 

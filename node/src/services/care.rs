@@ -225,7 +225,7 @@ fn without_majority(local: &Local, directory: &Directory, group: &GroupRecord) -
     // Replicas on new disks are heard, and have no vote until a majority of the old ones gives it to them.
     let wiped = group.change.as_ref().filter(|change| group.initialised && change.cause() == Cause::Wiped)?;
     let has_majority = placement::can_end(directory, group, |node| !local.beats.is_silent(node));
-    (!has_majority).then(|| format!("node {} has lost its disk, and too few others are left", wiped.joins))
+    (!has_majority).then(|| format!("too few others are left, and node {} has lost its disk", wiped.joins))
 }
 
 /// Why a change of a group's replicas that somebody asks for would do harm just now; what the state says of it is not looked at.

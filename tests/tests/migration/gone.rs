@@ -61,7 +61,8 @@ async fn a_freeze_to_the_end_does_not_outlast_the_store() {
     until_metric(&stage, &[1], "migration_read_only_milliseconds", |ms| ms > 0).await;
     assert_eq!(stage.status().await["freeze"]["read_only_ms"], Value::Null, "it is told while it lasts");
     let watched = tokio::time::timeout(PATIENCE, stage.cluster.flotilla(&["migration", "watch"])).await;
-    let said = ["error target_unreachable in dump", "retry may help", "to tidy up", "object store"];
+    let why = "given up after 10000 ms, since writers wait";
+    let said = ["error target_unreachable in dump", why, "retry may help", "to tidy up", "object store"];
     watched.expect("it ends before the store's own two minutes").expect(1, &said);
     stage.cluster.flotilla(&["put", "after", "x"]).await.expect(0, &[]);
     until_metric(&stage, &[1, 2, 3], "migration_errors", |errors| errors == 1).await;

@@ -138,11 +138,14 @@ impl Owner {
 
     /// A target that does not answer is given time; one that says no is believed.
     fn at_target(&self, record: &Record, error: &BackupError, waited: Duration) -> Outcome {
-        let patience = record.frozen_patience_ms().map_or(TARGET_PATIENCE, Duration::from_millis);
-        if error.is_retryable() && waited < patience {
+        let frozen_ms = record.frozen_patience_ms().filter(|_| error.is_retryable());
+        if error.is_retryable() && waited < frozen_ms.map_or(TARGET_PATIENCE, Duration::from_millis) {
             return Outcome::Again(error.to_string());
         }
-        Outcome::Fail(target::failure(error, record.state()))
+        Outcome::Fail(match frozen_ms {
+            Some(ms) => target::given_up(error, record.state(), ms),
+            None => target::failure(error, record.state()),
+        })
     }
 
     async fn pin(&self, record: &Record, waited: Duration) -> Outcome {
