@@ -238,8 +238,8 @@ impl Courier {
         }
     }
 
-    /// One last journey through a healed world, which must arrive; and those before it must be over.
-    pub async fn last(mut self, within: Duration) -> Result<(), String> {
+    /// One last journey through a healed world, which must arrive; and those before it must be over. `at_start` is called in between.
+    pub async fn last(mut self, within: Duration, at_start: impl FnOnce()) -> Result<(), String> {
         let until = Instant::now() + within;
         let never = CancellationToken::new();
         let before = self.world.carried.lock().clone();
@@ -251,6 +251,7 @@ impl Courier {
             }
             self.wait(id, until).await?;
         }
+        at_start();
         let mut blocked = 0;
         while blocked < 2 {
             let (prefix, start) = self.next_start(unhurried);

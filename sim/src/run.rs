@@ -62,6 +62,10 @@ const CARRY: Duration = Duration::from_secs(180);
 const BURIAL: Duration = Duration::from_secs(10);
 /// How many acknowledgements prove that the healed cluster works.
 const RECOVERED_ACKS: u64 = 20;
+/// For so long the healed cluster bears the full load. Then it is so many operations a second while earlier migrations end: one that was
+/// given a low rate may take a minute, and a full load in a world without faults costs most and shows least. The last one has it all again.
+const LOADED: Duration = Duration::from_secs(3);
+const EASED_RATE: u32 = 20;
 /// The client of the run itself, and the last readers.
 const DIRECTOR: u64 = 900;
 const READERS: u64 = 910;
@@ -169,6 +173,7 @@ async fn phases(world: &Arc<World>, site: &Site, cell: Option<Cell>) -> Result<u
 
     stage::enter("healing");
     heal(world);
+    load.ease(LOADED, EASED_RATE);
     let healed_ns = world.stopwatch.now_ns();
     let changes = timeout(RECOVERY, admins.stop()).await;
     let changes = changes.map_err(|_| Failed::new("liveness", "an administrator's call does not end"))?;
@@ -177,7 +182,7 @@ async fn phases(world: &Arc<World>, site: &Site, cell: Option<Cell>) -> Result<u
     if let Some(courier) = courier {
         let courier = timeout(RECOVERY, courier).await.ok().and_then(Result::ok);
         let courier = courier.ok_or_else(|| Failed::new("liveness", "a courier's call does not end"))?;
-        courier.last(CARRY).await.map_err(|why| Failed::new("liveness", why))?;
+        courier.last(CARRY, || load.resume()).await.map_err(|why| Failed::new("liveness", why))?;
     }
     load.more(RECOVERED_ACKS, RECOVERY).await.map_err(|stalled| Failed::new("liveness", stalled))?;
     let done = timeout(RECOVERY, load.stop()).await;

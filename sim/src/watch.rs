@@ -1,7 +1,7 @@
 //! Looks at all nodes every little while, and right after each important step: the invariants judge every look, the record keeps some.
 //!
 //! A step's mark wakes whoever looks, as soon as the task that took the step rests, and before time goes on. What is seen then is not in
-//! the trace, as the next regular look is: a seed's hash would tell if these looks changed anything.
+//! the trace, as the next regular look is. Whoever looks is a task like any other, though: with other steps, seeds take other courses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use flotilla_proto::faults::mark;
 use flotilla_workload::Sink as _;
 use futures::FutureExt as _;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::observe;
 use crate::world::World;
@@ -20,11 +20,10 @@ use crate::world::World;
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Every so many regular looks, digests are taken and the record keeps the look.
 const KEPT: u64 = 5;
-/// The most looks after steps between two regular ones: a look takes time, and at times there are hundreds of steps.
-const AFTER_STEPS_MAX: usize = 2;
-/// From each of these on, somebody else may lead a group or serve a shard, or nobody may write.
-const STEPS: [&str; 7] = [
+/// From each of these on, somebody else may lead a group or serve a shard, a replica has other rows, or nobody may write.
+const STEPS: [&str; 8] = [
     mark::ELECTION_WON,
+    mark::SNAPSHOT_INSTALLED,
     mark::MOVE_ADOPTED,
     mark::MOVE_SEALED,
     mark::MOVE_INSTALLED,
@@ -58,13 +57,9 @@ impl Watch {
     pub async fn run(mut self) {
         loop {
             let next = Instant::now() + INTERVAL;
-            for _ in 0..AFTER_STEPS_MAX {
-                if timeout_at(next, self.step.notified()).await.is_err() {
-                    break;
-                }
+            while timeout_at(next, self.step.notified()).await.is_ok() {
                 self.look_after_step();
             }
-            sleep_until(next).await;
             // The regular look sees what came of the steps until now.
             let _ = self.step.notified().now_or_never();
             self.look();

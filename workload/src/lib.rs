@@ -34,6 +34,7 @@ mod keys;
 mod last;
 mod load;
 mod operate;
+mod pace;
 mod plan;
 mod scan;
 mod sink;

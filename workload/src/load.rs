@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::keys::Keys;
+use crate::pace::Pace;
 use crate::plan::Plan;
 use crate::site::Site;
 use crate::worker::Worker;
@@ -19,6 +20,7 @@ use crate::worker::Worker;
 #[derive(Debug)]
 pub struct Load {
     keys: Vec<Arc<Keys>>,
+    pace: Arc<Pace>,
     stop: CancellationToken,
     acks: watch::Receiver<u64>,
     workers: JoinSet<Done>,
@@ -62,6 +64,7 @@ impl Load {
     /// Starts the plan's workers. They connect by themselves, for as long as it takes.
     pub fn start(plan: Plan, site: &Site) -> Self {
         let (plan, stop) = (Arc::new(plan), CancellationToken::new());
+        let pace = Arc::new(Pace::new(&plan));
         let (counter, acks) = watch::channel(0);
         let crews = plan.clients.div_ceil(plan.crew());
         let keys: Vec<_> = (0..crews).map(|crew| Arc::new(Keys::new(&plan, crew))).collect();
@@ -70,6 +73,7 @@ impl Load {
             let worker = Worker {
                 number: number as u64,
                 plan: plan.clone(),
+                pace: pace.clone(),
                 site: site.clone(),
                 keys: keys[number / plan.crew()].clone(),
                 stop: stop.clone(),
@@ -77,7 +81,17 @@ impl Load {
             };
             workers.spawn(worker.run());
         }
-        Self { keys, stop, acks, workers }
+        Self { keys, pace, stop, acks, workers }
+    }
+
+    /// When so much time has passed, all workers together do `rate` operations a second at most, until [`Load::resume`].
+    pub fn ease(&self, after: Duration, rate: u32) {
+        self.pace.ease(Instant::now() + after, rate);
+    }
+
+    /// Each worker is as fast as planned again, once its present pause is over.
+    pub fn resume(&self) {
+        self.pace.resume();
     }
 
     /// How many operations have been acknowledged so far.

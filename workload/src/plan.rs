@@ -108,10 +108,4 @@ impl Plan {
     pub(crate) fn crew(&self) -> usize {
         self.crew.clamp(1, CREW_MAX)
     }
-
-    /// How much time must at least pass between two operations of one worker.
-    pub(crate) fn interval(&self) -> Duration {
-        let clients = u32::try_from(self.clients).unwrap_or(u32::MAX);
-        self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs(1) * clients / rate.max(1))
-    }
 }

@@ -14,6 +14,7 @@ use crate::expire::{end, expire};
 use crate::keys::Keys;
 use crate::load::Done;
 use crate::operate::operate;
+use crate::pace::Pace;
 use crate::plan::Plan;
 use crate::scan::scan;
 use crate::site::Site;
@@ -26,6 +27,7 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Worker {
     pub number: u64,
     pub plan: Arc<Plan>,
+    pub pace: Arc<Pace>,
     pub site: Site,
     pub keys: Arc<Keys>,
     pub stop: CancellationToken,
@@ -105,8 +107,8 @@ impl Worker {
 
     /// When the operation after this one may begin.
     fn due(&self, dice: &mut Dice) -> Instant {
-        let think = dice.duration(self.plan.think.clone());
-        Instant::now() + think.max(self.plan.interval())
+        let (now, think) = (Instant::now(), dice.duration(self.plan.think.clone()));
+        now + think.max(self.pace.interval(now))
     }
 
     /// Tries until it is told to stop.
