@@ -10,6 +10,7 @@ SHELL := /bin/bash
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 FLOTILLA := $(TARGET)/release/flotilla
+NIGHT := $(TARGET)/night/flotilla-sim
 # What scripts/bootstrap.sh found out about this machine; empty on an ordinary one.
 ENV := if [ -f .tools/env ]; then . ./.tools/env; fi;
 CARGO_FLAGS ?=
@@ -65,24 +66,23 @@ deny:
 fuzz: build ## search for inputs that break something, FUZZ_SECONDS (10) for each target; needs cargo-fuzz
 	@$(ENV) scripts/fuzz.sh $(FUZZ_SECONDS)
 
-sim: bootstrap ## whole clusters in one process each, from seeds: a minute of them, or FLAGS="--seed N", "--minutes M"
-	@$(ENV) scripts/progress.sh cargo build --release -p flotilla-sim $(CARGO_FLAGS)
+sim: build ## whole clusters in one process each, from seeds: a minute of them, or FLAGS="--seed N", "--minutes M"
 	@$(TARGET)/release/flotilla-sim $(or $(FLAGS),--minutes 1)
 
-night: bootstrap ## seeds on the wire, on RocksDB, of B17, then sim for NIGHT_MINUTES (480), built to need a quarter less processor time (builds apart; long)
-	@$(ENV) CARGO_TARGET_DIR=$(TARGET)/night CARGO_PROFILE_RELEASE_LTO=thin CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1 \
-		CARGO_PROFILE_RELEASE_INCREMENTAL=false scripts/progress.sh cargo build --release -p flotilla-sim $(CARGO_FLAGS)
-	@$(TARGET)/night/release/flotilla-sim --wire --seeds 300
-	@$(TARGET)/night/release/flotilla-sim --rocks --seeds 300
-	@$(TARGET)/night/release/flotilla-sim --matrix --from $$(date +%s)
-	@$(TARGET)/night/release/flotilla-sim --minutes $(NIGHT_MINUTES) $(FLAGS)
+night: build ## planted bugs, seeds on the wire, on RocksDB, of B17, then sim for NIGHT_MINUTES (480), built for speed (builds apart; long)
+	@$(ENV) scripts/night-build.sh $(TARGET) $(CARGO_FLAGS)
+	@$(NIGHT) --plants --tries 3 --first-seed $$(date +%s)
+	@$(NIGHT) --wire --seeds 300
+	@$(NIGHT) --rocks --seeds 300
+	@$(NIGHT) --matrix --from $$(date +%s)
+	@$(NIGHT) --minutes $(NIGHT_MINUTES) $(FLAGS)
 
 chaos: build ## faults on real processes, as root in network namespaces; FLAGS go to `flotilla chaos`
 	@$(FLOTILLA) chaos $(FLAGS)
 
-plants: bootstrap ## plant each known bug and count the seeds until it is found (builds apart; long)
-	@$(ENV) CARGO_TARGET_DIR=$(TARGET)/planted scripts/progress.sh cargo build --release -p flotilla-sim --features planted $(CARGO_FLAGS)
-	@$(TARGET)/planted/release/flotilla-sim --plants $(FLAGS)
+plants: build ## plant each known bug and count the seeds until it is found (builds apart, as night does; long)
+	@$(ENV) scripts/night-build.sh $(TARGET) $(CARGO_FLAGS)
+	@$(NIGHT) --plants $(FLAGS)
 
 bench: bootstrap-bench ## beside etcd and redis, into wiki/Performance.md; then start, idle cost, moves. BENCH_SECONDS (3), BENCH_ROUNDS (1)
 	@$(ENV) scripts/progress.sh cargo build --release --workspace $(CARGO_FLAGS)

@@ -13,6 +13,7 @@ readonly ROCKSDB_FILES=343 # librocksdb-sys 0.19.0: rocksdb_lib_sources.txt
 builds="${CARGO_TARGET_DIR:-target}/release/build"
 
 announce() {
+    [ -z "${ROCKSDB_LIB_DIR:-}" ] || return 0
     compgen -G "$builds/librocksdb-sys-*/out/librocksdb.a" >/dev/null && return
     echo "first build: RocksDB, about $ROCKSDB_FILES C++ files, is compiled from source. That takes 10 to 15 minutes on two" >&2
     echo "cores and happens once; everything after it takes seconds to minutes." >&2
