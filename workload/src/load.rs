@@ -89,7 +89,7 @@ impl Load {
         self.pace.ease(Instant::now() + after, rate);
     }
 
-    /// Each worker is as fast as planned again, once its present pause is over.
+    /// Each worker is as fast as planned again, at once.
     pub fn resume(&self) {
         self.pace.resume();
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use flotilla_checker::record::{Line, Operation, Outcome};
 use flotilla_client::Client;
 use tokio::sync::watch;
-use tokio::time::{Duration, Instant, sleep_until};
+use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::choose::{Seen, action, actions};
@@ -51,7 +51,7 @@ impl Worker {
         let mut client = self.connect().await;
         for at in 0..self.plan.ops_per_client.unwrap_or(u64::MAX) {
             let Some(connected) = &client else { break };
-            let due = self.due(&mut dice);
+            let (began, think) = (Instant::now(), dice.duration(self.plan.think.clone()));
             let (kind, operations) = self.one(connected, who, at, &seen, &mut dice).await;
             if operations.iter().any(is_unknown) {
                 who = self.site.new_client();
@@ -65,7 +65,7 @@ impl Worker {
             }
             tokio::select! {
                 () = self.stop.cancelled() => break,
-                () = sleep_until(due) => {}
+                () = self.pace.wait(began, think) => {}
             }
         }
         done
@@ -103,12 +103,6 @@ impl Worker {
         }
         let action = action(plan, &key, &token, seen, dice);
         (Kind::Single, vec![operate(client, stopwatch, who, &key.name, action).await])
-    }
-
-    /// When the operation after this one may begin.
-    fn due(&self, dice: &mut Dice) -> Instant {
-        let (now, think) = (Instant::now(), dice.duration(self.plan.think.clone()));
-        now + think.max(self.pace.interval(now))
     }
 
     /// Tries until it is told to stop.
