@@ -52,10 +52,13 @@ pub fn failure(error: &BackupError, phase: State) -> Failure {
     }
 }
 
-/// The same of a target that might have come back, but was waited for long enough: so many milliseconds, in which groups took no writes.
-pub fn given_up(error: &BackupError, phase: State, patience_ms: u64) -> Failure {
-    let message = format!(
-        "{error}; given up after {patience_ms} ms, since writers wait (a longer --freeze-timeout-ms gives it more)"
-    );
-    Failure { message, ..failure(error, phase) }
+/// The same of a target that might have come back, but was waited for long enough: `limit` says how long.
+pub fn given_up(error: &BackupError, phase: State, limit: &str) -> Failure {
+    Failure { message: format!("{error}; given up after {limit}"), ..failure(error, phase) }
+}
+
+/// The same after so many milliseconds in which groups took no writes.
+pub fn given_up_frozen(error: &BackupError, phase: State, patience_ms: u64) -> Failure {
+    let limit = format!("{patience_ms} ms, since writers wait (a longer --freeze-timeout-ms gives it more)");
+    given_up(error, phase, &limit)
 }

@@ -182,11 +182,15 @@ impl Store {
     fn failed(&mut self, record: &Record, error: &BackupError) -> Trouble {
         self.failures += 1;
         let failing = self.failing_since.get_or_insert_with(Instant::now).elapsed();
-        if !error.is_retryable() || self.failures > STORE_TRIES {
+        if !error.is_retryable() {
             return Trouble::Hopeless(target::failure(error, State::Upload));
         }
+        if self.failures > STORE_TRIES {
+            let limit = format!("{STORE_TRIES} tries in which nothing arrived");
+            return Trouble::Hopeless(target::given_up(error, State::Upload, &limit));
+        }
         match record.frozen_patience_ms().filter(|ms| failing >= Duration::from_millis(*ms)) {
-            Some(ms) => Trouble::Hopeless(target::given_up(error, State::Upload, ms)),
+            Some(ms) => Trouble::Hopeless(target::given_up_frozen(error, State::Upload, ms)),
             None => Trouble::Passing(error.to_string()),
         }
     }
@@ -440,9 +444,12 @@ mod tests {
             assert!(goes_on, "{parts} parts arrived");
         }
         store.look(&[sent(1)]);
+        let Trouble::Hopeless(failure) = store.failed(&Record::default(), &busy) else {
+            panic!("it loses and takes the same again, and is waited for");
+        };
         assert!(
-            matches!(store.failed(&Record::default(), &busy), Trouble::Hopeless(_)),
-            "it loses and takes the same again"
+            failure.message.ends_with("given up after 240 tries in which nothing arrived"),
+            "{failure:?}"
         );
     }
 

@@ -138,13 +138,17 @@ impl Owner {
 
     /// A target that does not answer is given time; one that says no is believed.
     fn at_target(&self, record: &Record, error: &BackupError, waited: Duration) -> Outcome {
-        let frozen_ms = record.frozen_patience_ms().filter(|_| error.is_retryable());
-        if error.is_retryable() && waited < frozen_ms.map_or(TARGET_PATIENCE, Duration::from_millis) {
+        let phase = record.state();
+        if !error.is_retryable() {
+            return Outcome::Fail(target::failure(error, phase));
+        }
+        let frozen_ms = record.frozen_patience_ms();
+        if waited < frozen_ms.map_or(TARGET_PATIENCE, Duration::from_millis) {
             return Outcome::Again(error.to_string());
         }
         Outcome::Fail(match frozen_ms {
-            Some(ms) => target::given_up(error, record.state(), ms),
-            None => target::failure(error, record.state()),
+            Some(ms) => target::given_up_frozen(error, phase, ms),
+            None => target::given_up(error, phase, &format!("{} s", TARGET_PATIENCE.as_secs())),
         })
     }
 
