@@ -40,10 +40,9 @@ has_profdata() {
 if [ ! -f "$PROFILE" ] && { has_profdata || { rustup component add llvm-tools && has_profdata; }; }; then
     build "-Cprofile-generate=$NIGHT/counts"
     rm -rf "$NIGHT/counts"
-    # Every seed warns that it could not count the targets of all indirect calls; those of the frequent ones are enough. A seed that
-    # fails has counted all the same.
-    "$BUILT" --from 1 --seeds "$SEEDS" --no-shrink --pages "$NIGHT/counts/pages" 2>&1 | sed '/Running out of static counters/d' || true
-    "$PROFDATA" merge --output "$PROFILE" "$NIGHT"/counts/*.profraw || rm -f "$PROFILE"
+    # Every seed warns that it could not count the targets of all indirect calls; those of the frequent ones are enough.
+    "$BUILT" --from 1 --seeds "$SEEDS" --no-shrink --pages "$NIGHT/counts/pages" 2>&1 | sed '/Running out of static counters/d'
+    "$PROFDATA" merge --output "$PROFILE.new" "$NIGHT"/counts/*.profraw && mv "$PROFILE.new" "$PROFILE"
 fi
 if [ -f "$PROFILE" ]; then
     # What is hot lies close together.
