@@ -168,7 +168,7 @@ impl Farm {
             harvest.add(summary);
             harvest.took = began.elapsed();
             if harvest.seeds.is_multiple_of(PROGRESS_SEEDS) {
-                println!("so far {}", harvest.headline());
+                crate::say::line(format_args!("so far {}", harvest.headline()));
             }
         }
     }
@@ -233,7 +233,7 @@ fn say(summary: &Summary) {
     for (by, what) in summary.violations.iter().take(4) {
         text += &format!("\n    {by}: {what}");
     }
-    println!("{text}");
+    crate::say::line(text);
 }
 
 impl Harvest {

@@ -46,6 +46,7 @@ pub mod plants;
 pub mod quiet;
 mod restores;
 pub mod run;
+pub mod say;
 pub mod shrink;
 pub mod stage;
 pub mod store;

@@ -14,9 +14,9 @@ use flotilla_checker::record::Line;
 use flotilla_sim::farm::{self, Child, Farm, Summary};
 use flotilla_sim::plan::Overrides;
 use flotilla_sim::run::{self, Outcome};
-use flotilla_sim::{matrix, plants, shrink, stage};
+use flotilla_sim::{matrix, plants, say, shrink, stage};
 
-// As in the server.
+// Not the server's: wiki/decisions/0018.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -118,18 +118,18 @@ fn many(arguments: &Options) -> anyhow::Result<bool> {
         failures: arguments.failures.clone(),
         child: child(arguments)?,
     };
-    println!("seeds from {}", farm.first);
+    say::line(format_args!("seeds from {}", farm.first));
     let harvest = farm.run();
-    print!("{}", harvest.words());
+    say::line(harvest.words().trim_end());
     if !arguments.no_shrink
         && let Some(smallest) = shrink::shrink_first(&farm, &harvest, shrink::AFTER_MANY)
     {
-        say_smallest(&smallest);
+        tell_smallest(&smallest);
     }
     let folder = &arguments.pages;
     let index = farm.write_pages(&harvest, folder);
     let index = index.with_context(|| format!("write pages to {}", folder.display()))?;
-    println!("pages: {}", index.display());
+    say::line(format_args!("pages: {}", index.display()));
     Ok(harvest.is_good())
 }
 
@@ -137,24 +137,24 @@ fn table(arguments: &Options) -> anyhow::Result<bool> {
     let seed = arguments.from.unwrap_or(1);
     let (table, good) =
         matrix::run(&matrix::cells(), seed, &child(arguments)?, arguments.jobs, &arguments.failures);
-    println!("{table}");
+    say::line(table);
     Ok(good)
 }
 
 fn shrunk(arguments: &Options, seed: u64) -> anyhow::Result<bool> {
     let smallest = shrink::shrink(&child(arguments)?, seed, &arguments.overrides, &arguments.failures);
     let Some(summary) = smallest else {
-        println!("seed {seed} does not fail");
+        say::line(format_args!("seed {seed} does not fail"));
         return Ok(true);
     };
-    say_smallest(&summary);
+    tell_smallest(&summary);
     Ok(false)
 }
 
-fn say_smallest(summary: &Summary) {
-    println!("the smallest: {}", summary.again);
+fn tell_smallest(summary: &Summary) {
+    say::line(format_args!("the smallest: {}", summary.again));
     for (by, what) in &summary.violations {
-        println!("  {by}: {what}");
+        say::line(format_args!("  {by}: {what}"));
     }
 }
 
@@ -187,7 +187,7 @@ fn one(arguments: &Options, seed: u64) -> anyhow::Result<bool> {
         std::fs::create_dir_all(&arguments.failures)?;
         write(&arguments.failures.join(format!("seed-{seed}.jsonl")), &outcome.lines)?;
     }
-    say(arguments, seed, &outcome)?;
+    tell(arguments, seed, &outcome)?;
     Ok(good)
 }
 
@@ -201,23 +201,23 @@ fn write(path: &Path, lines: &[Line]) -> anyhow::Result<()> {
     Ok(file.flush()?)
 }
 
-fn say(arguments: &Options, seed: u64, outcome: &Outcome) -> anyhow::Result<()> {
+fn tell(arguments: &Options, seed: u64, outcome: &Outcome) -> anyhow::Result<()> {
     let summary = summary(arguments, seed, outcome);
     if arguments.summary {
-        println!("{}{}", farm::MARK, serde_json::to_string(&summary)?);
+        say::line(format_args!("{}{}", farm::MARK, serde_json::to_string(&summary)?));
         return Ok(());
     }
     for (name, count) in &summary.counts {
-        println!("  {name} {count}");
+        say::line(format_args!("  {name} {count}"));
     }
     for violation in &outcome.violations {
-        println!("VIOLATION {}: {}", violation.by, violation.what);
+        say::line(format_args!("VIOLATION {}: {}", violation.by, violation.what));
     }
     let (acked, simulated) = (outcome.acked, outcome.simulated.as_secs_f64());
-    println!(
+    say::line(format_args!(
         "seed {seed}: {acked} operations acknowledged in {simulated:.1} simulated seconds, trace {}",
         summary.hash
-    );
+    ));
     Ok(())
 }
 
@@ -247,8 +247,8 @@ fn watchdog(patience: Duration, seed: u64, overrides: &Overrides, for_programs: 
         let violations = vec![("stuck".to_owned(), what.clone())];
         let summary = Summary { seed, violations, again, ..Summary::default() };
         match serde_json::to_string(&summary) {
-            Ok(line) if for_programs => println!("{}{line}", farm::MARK),
-            _ => println!("VIOLATION stuck: {what}"),
+            Ok(line) if for_programs => say::line(format_args!("{}{line}", farm::MARK)),
+            _ => say::line(format_args!("VIOLATION stuck: {what}")),
         }
         std::process::exit(1);
     });

@@ -69,14 +69,14 @@ struct Found {
 
 /// Runs the table. True: every bug was found.
 pub fn run(arguments: &PlantArguments) -> anyhow::Result<bool> {
-    println!(
-        "| bug | seeds to detect (median) | times found | found by | first seed |\n|---|---|---|---|---|"
+    crate::say::line(
+        "| bug | seeds to detect (median) | times found | found by | first seed |\n|---|---|---|---|---|",
     );
     let mut all = true;
     for bug in Bug::ALL.into_iter().filter(|bug| is_asked(arguments, *bug)) {
         let found = hunt(arguments, bug)?;
         all &= !found.seeds.is_empty();
-        println!("{}", row(arguments, bug, &found));
+        crate::say::line(row(arguments, bug, &found));
     }
     Ok(all)
 }

@@ -40,7 +40,7 @@ fn smallest(
         Child { patience, ..child.clone() }.run(seed, overrides, failures)
     };
     let wanted = best.kinds().into_iter().next()?;
-    println!("{} fails by {wanted}: {}", best.again, first(&best, &wanted));
+    crate::say::line(format_args!("{} fails by {wanted}: {}", best.again, first(&best, &wanted)));
     let mut smallest = overrides.clone();
     loop {
         let before = smallest.clone();
@@ -50,7 +50,7 @@ fn smallest(
                 return Some(best);
             }
             if summary.kinds().contains(&wanted) {
-                println!("still fails: {}", summary.again);
+                crate::say::line(format_args!("still fails: {}", summary.again));
                 (smallest, best) = (candidate, summary);
                 break;
             }

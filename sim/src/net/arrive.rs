@@ -76,20 +76,18 @@ impl Inbox {
     }
 
     async fn next(&mut self) -> Option<Result<Frame<Bytes>, CallError>> {
-        let broken = self.ends.broken.clone();
+        let Self { ends, frames, to_server, .. } = self;
+        let travelling = async {
+            let arrival = frames.recv().await?;
+            sleep_until(arrival.at).await;
+            ends.may_pass(*to_server).await;
+            Some(arrival)
+        };
         let arrival = tokio::select! {
             biased;
-            () = broken.cancelled() => return Some(Err(reset())),
-            arrival = self.frames.recv() => arrival?,
+            () = ends.broken.cancelled() => return Some(Err(reset())),
+            arrival = travelling => arrival?,
         };
-        tokio::select! {
-            biased;
-            () = broken.cancelled() => return Some(Err(reset())),
-            () = sleep_until(arrival.at) => {}
-        }
-        if let Err(error) = self.ends.pass(self.to_server).await {
-            return Some(Err(error));
-        }
         let data = arrival.frame.data_ref().map_or(&[][..], |data| &data[..]);
         self.ends.arrived(self.to_server, arrival.sent_ns, data);
         Some(Ok(arrival.frame))

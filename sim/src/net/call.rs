@@ -53,14 +53,18 @@ impl Drop for Ends {
 impl Ends {
     /// Waits until a frame may pass; an error if the connection breaks before that.
     pub async fn pass(&self, to_server: bool) -> Result<(), CallError> {
-        let (from, to) = match to_server {
-            true => (self.client, self.server),
-            false => (self.server, self.client),
-        };
         tokio::select! {
             biased;
             () = self.broken.cancelled() => Err(reset()),
-            () = self.net.pass(self.id, from, to) => Ok(()),
+            () = self.may_pass(to_server) => Ok(()),
+        }
+    }
+
+    /// The same for whoever looks out for a broken connection already.
+    pub async fn may_pass(&self, to_server: bool) {
+        match to_server {
+            true => self.net.pass(self.id, self.client, self.server).await,
+            false => self.net.pass(self.id, self.server, self.client).await,
         }
     }
 

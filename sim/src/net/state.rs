@@ -356,9 +356,6 @@ impl SimNet {
     pub(super) async fn pass(&self, call: u64, from: MachineId, to: MachineId) {
         let mut cut_since = None;
         loop {
-            let changed = self.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
             let (dead, cut) = {
                 let state = self.state.lock();
                 let call = state.calls.get(&call);
@@ -372,7 +369,8 @@ impl SimNet {
             }
             if dead || cut || self.is_paused(from, to) {
                 self.count("held");
-                changed.await;
+                // One thread runs everything: nothing has changed since the look.
+                self.changed.notified().await;
                 continue;
             }
             let Some(since) = cut_since.take() else { return };
