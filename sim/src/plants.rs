@@ -151,7 +151,8 @@ fn complaints(seed: u64, bug: Bug, planted: bool) -> anyhow::Result<BTreeSet<Str
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--seed", &seed.to_string()]).args(occasion(bug).split_whitespace());
     if planted {
-        command.args(["--plant", bug.name()]);
+        // With some bugs a seed is busy for many minutes; the next one says more.
+        command.args(["--plant", bug.name(), "--patience", "60"]);
     }
     let output = command.output().context("start a seed")?;
     let text = String::from_utf8_lossy(&output.stdout);

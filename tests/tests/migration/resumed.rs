@@ -8,7 +8,7 @@ use std::path::Path;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{Dumped, FilesRequest};
 use flotilla_proto::net::Lane;
-use flotilla_tests::cluster::eventually;
+use flotilla_tests::cluster::{Cluster, eventually};
 use flotilla_tests::proxy::{Proxy, Weather};
 use serde_json::Value;
 
@@ -33,7 +33,9 @@ async fn resumed(way: fn(Store) -> Store) {
     let proxy = Proxy::start(store.address(), Weather::default()).await;
     store.write_keys("keys", SECRET_KEY, &proxy.address());
     // One shard, one file, five parts.
-    let stage = Stage::empty(way(store), 1, &[(1, &[1, 2, 3])]).await;
+    let cluster = Cluster::builder().shards(1).tiny_tables().http().start().await;
+    cluster.join(&cluster.client().await, &[(1, &[1, 2, 3])]).await;
+    let stage = Stage { store: way(store), cluster };
     stage.fill(24_000).await;
     let one_at_a_time = ["--multipart-bytes=1000000", "--part-bytes=5242880", "--parallel-parts=1"];
     let slow = ["--codec=none", "--upload-bytes-per-second=4000000"];
@@ -53,6 +55,11 @@ async fn resumed(way: fn(Store) -> Store) {
     // One part was in flight. The rest is plan, manifest and the heads of requests.
     let (sent, most) = (proxy.bytes_sent(), length + PART + 500_000);
     assert!((length..most).contains(&sent), "{sent} bytes were sent for a file of {length}");
+    let mut resumes = 0;
+    for node in stage.cluster.nodes() {
+        resumes += stage.cluster.metric(node, "upload_resumes").await;
+    }
+    assert!(resumes > 0, "no node says that it took the upload up");
     stage.verify("parts").await;
     stage.assert_tidy("parts").await;
 }

@@ -1,6 +1,6 @@
 //! B28: replicas and leaders by hand, under traffic.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotilla_proto::kv_v1::GetLedRequest;
 use flotilla_tests::cluster::{Cluster, View, eventually};
@@ -69,6 +69,43 @@ async fn b28_a_replica_comes_and_one_goes_under_traffic() {
     appenders.more(20).await;
     appenders.stop_and_judge(&client).await;
     get_all(&client, &data).await;
+    cluster.finish().await;
+}
+
+/// Only "no faster" is asked: a busy machine makes it slower, never wrong.
+#[tokio::test(flavor = "multi_thread")]
+async fn b28_a_snapshot_travels_no_faster_than_it_may() {
+    const ROWS: usize = 100;
+    const ROW_BYTES: usize = 50_000;
+    const BYTES_PER_SECOND: usize = 600_000;
+    // The last chunk is not waited for.
+    const CHUNK_BYTES: usize = 512 * 1024;
+    let cluster = Cluster::builder().nodes(4).shards(2).tiny_snapshots().start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let limit = format!("snapshot-bytes-per-second={BYTES_PER_SECOND}");
+    cluster.flotilla(&["ctl", "settings", &limit]).await.expect(0, &[]);
+    // They do not compress.
+    let mut data = rows("row-", ROWS, ROW_BYTES);
+    data.values_mut().for_each(|value| rand::fill(&mut value[..]));
+    put_all(&client, &data).await;
+    let appenders = Appenders::start(&cluster, 2).await;
+    let applied = |view: &View| view.replicas(1).map(|seen| seen.replica.applied).max().ok_or("no replica");
+    let written = cluster.wait_view("how far the log is", |view| Ok(applied(view)?)).await;
+    cluster
+        .wait_view("no log has the rows any more", |view| {
+            let purged: Vec<u64> = view.replicas(1).map(|seen| seen.replica.purged).collect();
+            let all = purged.len() == 3 && purged.iter().all(|purged| *purged >= written);
+            if all { Ok(()) } else { Err(format!("purged up to {purged:?} of {written}")) }
+        })
+        .await;
+    appenders.stop_and_judge(&client).await;
+
+    let began = Instant::now();
+    cluster.flotilla(&["ctl", "add-replica", "1", "4"]).await.expect(0, &[]);
+    wait_on(&cluster, 1, &[1, 2, 3, 4]).await;
+    let least = Duration::from_secs(((ROWS * ROW_BYTES - CHUNK_BYTES) / BYTES_PER_SECOND) as u64);
+    assert!(began.elapsed() >= least, "it took {:?}, and at that rate {least:?} at least", began.elapsed());
     cluster.finish().await;
 }
 
