@@ -7,6 +7,7 @@
 #
 # The profile needs the llvm-profdata of rustc's LLVM: the one that LLVM_PROFDATA names, or rustup's, which is installed if need be.
 # It is kept in TARGET/night/seeds.profdata and serves for changed code, too, less well with time: remove it to have a new one made.
+# If one of the seeds that make it fails, so does this script.
 
 set -euo pipefail
 

@@ -20,7 +20,7 @@ use flotilla_sim::{matrix, plants, say, shrink, stage};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A whole cluster in one process, from one seed. Exit code 1: something was wrong; 2: misuse.
+/// A whole cluster in one process, from one seed. Exit code 1: something was wrong; 2: misuse, or the output was lost.
 #[derive(Parser, Debug)]
 #[command(name = "flotilla-sim", version)]
 struct Options {
