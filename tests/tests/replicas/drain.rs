@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use flotilla_tests::cluster::{Cluster, View, eventually};
+use flotilla_client::Client;
+use flotilla_tests::cluster::{Cluster, View, eventually, key_of, shards_of};
 use flotilla_tests::load::Appenders;
 
 /// How many groups each of these nodes leads.
@@ -37,32 +38,72 @@ async fn b29_a_drained_node_is_safe_to_stop() {
     cluster.finish().await;
 }
 
+const GIDS: [u64; 6] = [0, 1, 2, 3, 4, 5];
+const NODES: &[u64] = &[1, 2, 3];
+const SHARDS: u32 = 8;
+
+/// Five groups and the controller, each on all three nodes.
+async fn six_groups() -> (Cluster, Client) {
+    let cluster = Cluster::builder().shards(SHARDS).setting("balance_leaders_after_ms", 1000).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, NODES), (2, NODES), (3, NODES), (4, NODES), (5, NODES)]).await;
+    (cluster, client)
+}
+
+/// Appenders that keep these groups busy and no others, so many for each.
+async fn keep_busy(cluster: &Cluster, client: &Client, busy: &[u64], each: usize) -> Appenders {
+    let config = cluster.config(client).await;
+    let shards = busy.iter().map(|gid| shards_of(&config, *gid)[0]);
+    let keys = shards.flat_map(|shard| (0..each).map(move |nth| key_of(shard, SHARDS, nth)));
+    Appenders::start_on(cluster, keys, Duration::from_millis(3)).await
+}
+
+/// Waits until nothing is left to spread: even counts alone are not that, while one node leads two busy groups.
+async fn wait_spread(cluster: &Cluster, busy: &[u64]) -> View {
+    eventually("every node leads two of six, and at most one busy one", Duration::from_secs(60), async || {
+        let view = cluster.view().await;
+        let (all, of_busy) = (leads(&view, &GIDS, NODES), leads(&view, busy, NODES));
+        if all == [2, 2, 2] && of_busy.iter().all(|count| *count <= 1) {
+            Ok(view)
+        } else {
+            Err(format!("they lead {all:?}, busy ones {of_busy:?}\n{}", view.words()))
+        }
+    })
+    .await
+}
+
+/// Nothing swings back and forth: terms stand still, for longer than groups take to report their loads.
+async fn assert_stays(cluster: &Cluster, spread: &View, appenders: &Appenders) {
+    let terms = |view: &View| GIDS.map(|gid| view.leader(gid).map(|seen| seen.replica.term));
+    appenders.more(50).await;
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    assert_eq!(terms(&cluster.view().await), terms(spread));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn b31_leaders_spread_after_a_restart_and_then_stay() {
-    let cluster = Cluster::builder().shards(8).setting("balance_leaders_after_ms", 1000).start().await;
-    let client = cluster.client().await;
-    let gids = [0, 1, 2, 3, 4, 5];
-    let all: &[u64] = &[1, 2, 3];
-    cluster.join(&client, &[(1, all), (2, all), (3, all), (4, all), (5, all)]).await;
-    let appenders = Appenders::start(&cluster, 2).await;
-    let even = || async {
-        eventually("every node leads two of six", Duration::from_secs(30), async || {
-            let view = cluster.view().await;
-            let leads = leads(&view, &gids, all);
-            if leads == [2, 2, 2] { Ok(()) } else { Err(format!("they lead {leads:?}\n{}", view.words())) }
-        })
-        .await;
-    };
-    even().await;
+    let (cluster, client) = six_groups().await;
+    // One busy group is as well off at one node as at another.
+    let appenders = keep_busy(&cluster, &client, &[1], 2).await;
+    wait_spread(&cluster, &[1]).await;
     cluster.stop(&[2]).await;
     cluster.restart(&[2]);
-    even().await;
-    // Nothing swings back and forth: terms stand still.
-    let terms = |view: &View| gids.map(|gid| view.leader(gid).map(|seen| seen.replica.term));
-    let before = terms(&cluster.view().await);
-    appenders.more(50).await;
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(terms(&cluster.view().await), before);
+    let spread = wait_spread(&cluster, &[1]).await;
+    assert_stays(&cluster, &spread, &appenders).await;
+    appenders.stop_and_judge(&client).await;
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn b31_two_busy_leaders_of_one_node_are_parted_and_then_stay() {
+    let (cluster, client) = six_groups().await;
+    let even = wait_spread(&cluster, &[]).await;
+    let node_of = |gid: u64| even.leader(gid).expect("all six are led").node;
+    let node = NODES.iter().find(|node| **node != node_of(0)).expect("there are three");
+    let busy: Vec<u64> = GIDS.into_iter().filter(|gid| node_of(*gid) == *node).collect();
+    let appenders = keep_busy(&cluster, &client, &busy, 8).await;
+    let spread = wait_spread(&cluster, &busy).await;
+    assert_stays(&cluster, &spread, &appenders).await;
     appenders.stop_and_judge(&client).await;
     cluster.finish().await;
 }
