@@ -30,8 +30,9 @@ pub struct Transfer {
 /// What part of a node's load a transfer must gain to be worth it: one in so many.
 const GAIN: u64 = 8;
 
-/// At most `most` transfers that make leaders more even, the best first. `fit` says whether a node could lead a group now: it is
-/// alive and its replica has caught up. `held` groups stay where they are, unless their node is drained.
+/// At most `most` transfers that make leaders more even, the best first, each of another group: they may be made at once.
+/// `fit` says whether a node could lead a group now: it is alive and its replica has caught up. `held` groups stay where they are, unless
+/// their node is drained.
 pub fn spread(
     directory: &Directory,
     led: &BTreeMap<u64, Led>,
@@ -40,9 +41,10 @@ pub fn spread(
     most: usize,
 ) -> Vec<Transfer> {
     let mut balance = Balance { directory, led: led.clone(), held, fit };
-    let mut transfers = Vec::new();
+    let mut transfers: Vec<Transfer> = Vec::new();
     while transfers.len() < most
         && let Some(next) = balance.next().filter(|next| transfers.len() + next.len() <= most)
+        && next.iter().all(|one| transfers.iter().all(|earlier| earlier.gid != one.gid))
     {
         for transfer in next {
             balance.led.entry(transfer.gid).and_modify(|led| led.node = transfer.to);

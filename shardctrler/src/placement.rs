@@ -48,7 +48,19 @@ pub fn plan(directory: &Directory, health: &BTreeMap<u64, Health>, changes_max: 
     plan.changes.extend(view.groups().filter_map(|group| view.redirect(group, &hosted)));
     let changing = view.groups().filter(|group| group.change.is_some());
     let is_alive = |node| view.health(node) == Health::Alive;
-    let (running, stuck): (Vec<_>, Vec<_>) = changing.partition(|group| can_end(directory, group, is_alive));
+    let (mut running, stuck): (Vec<_>, Vec<_>) =
+        changing.partition(|group| can_end(directory, group, is_alive));
+    running.retain(|group| {
+        let is_redirected = plan.changes.iter().any(|change| change.gid == group.gid);
+        let Some(lost) = view.awaited(group).filter(|_| !is_redirected && changes_max > 0) else { return true };
+        let change = view.replace(group, lost, Cause::Lost, &hosted);
+        plan.changes.extend(change);
+        plan.obstacles.extend(change.is_none().then(|| {
+            let gid = group.gid;
+            format!("the change of group {gid} cannot end without node {lost}: bring it back, or start another node")
+        }));
+        change.is_some()
+    });
     plan.obstacles.extend(view.same_addresses());
     plan.obstacles.extend(stuck.iter().map(|GroupRecord { gid, .. }| {
         format!("group {gid} has no majority: its members cannot change; bring back its nodes and disks")
@@ -219,7 +231,6 @@ impl View<'_> {
     fn redirect(&self, group: &GroupRecord, hosted: &BTreeMap<u64, usize>) -> Option<ChangeReplicas> {
         let joins = group.change.as_ref()?.joins;
         let cause = if joins == 0 { None } else { self.must_go(joins) }?;
-        let stay: Vec<_> = group.replicas.iter().filter(|replica| replica.node != joins).copied().collect();
         let back = wish(group, 0, joins, Cause::Undo);
         let going = group.going();
         let fine =
@@ -227,9 +238,28 @@ impl View<'_> {
         if !going.is_empty() && going.iter().all(fine) {
             return Some(back);
         }
-        let elsewhere = self.best(group, &stay, hosted).map(|node| wish(group, node, joins, cause));
+        let elsewhere = self.replace(group, joins, cause, hosted);
         let may_go_back = going.is_empty() || going.iter().any(|replica| has_disk(self.directory, replica));
         elsewhere.or_else(|| (cause == Cause::Lost && may_go_back).then_some(back))
+    }
+
+    /// A lost node without which the group's change never ends: its replica has yet to get a vote, or the others would be no majority.
+    fn awaited(&self, group: &GroupRecord) -> Option<u64> {
+        let first_new = group.change.as_ref()?.first_new;
+        let mut lost = group.replicas.iter().filter(|replica| self.health(replica.node) == Health::Lost);
+        lost.find(|replica| replica.member >= first_new || self.slack(group) < 0).map(|replica| replica.node)
+    }
+
+    /// The group's replica on a node goes to the best other one, if there is any.
+    fn replace(
+        &self,
+        group: &GroupRecord,
+        node: u64,
+        cause: Cause,
+        hosted: &BTreeMap<u64, usize>,
+    ) -> Option<ChangeReplicas> {
+        let stay: Vec<_> = group.replicas.iter().filter(|replica| replica.node != node).copied().collect();
+        self.best(group, &stay, hosted).map(|to| wish(group, to, node, cause))
     }
 
     /// What the group needs most. `Err`: it cannot have it.
@@ -253,13 +283,12 @@ impl View<'_> {
                 "group {gid} has no majority: its replica on node {node} cannot be replaced; bring its nodes back"
             ));
         }
-        let stay: Vec<_> = group.replicas.iter().filter(|replica| replica.node != node).copied().collect();
         let nobody = || {
             format!(
                 "no node can take the replica of group {gid} on node {node}: start another node, or remove the replica"
             )
         };
-        self.best(group, &stay, hosted).map(|to| Some(wish(group, to, node, cause))).ok_or_else(nobody)
+        self.replace(group, node, cause, hosted).map(Some).ok_or_else(nobody)
     }
 
     /// The best node for one more replica beside these: in a zone of its own, and with the least to do.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_shardctrler::api::command::ChangeReplicas;
 use flotilla_shardctrler::api::{Cause, Change, Directory, GroupRecord, NodeRecord, Replica};
 use flotilla_shardctrler::leadership::{self, Led};
-use flotilla_shardctrler::placement::{Health, balance, plan};
+use flotilla_shardctrler::placement::{Health, Plan, balance, plan};
 use proptest::prelude::*;
 
 /// A cluster: zones of its nodes (0: none), which are drained, and the nodes of each group.
@@ -178,6 +178,9 @@ proptest! {
         }).collect();
         let held = BTreeSet::new();
         let fit = |_: &GroupRecord, _: u64| true;
+        let at_once = leadership::spread(&directory, &led, &held, fit, 4);
+        let groups: BTreeSet<u64> = at_once.iter().map(|transfer| transfer.gid).collect();
+        prop_assert_eq!(groups.len(), at_once.len(), "a leader is sent two ways: {:?}", at_once);
         let mut moves = 0;
         loop {
             let next = leadership::spread(&directory, &led, &held, fit, 1);
@@ -352,6 +355,32 @@ fn a_node_that_was_away_for_long_and_lost_its_disk_stays_in_its_groups() {
     let directory = Directory { nodes, groups, ..Directory::default() };
     let health = [(1, Health::Alive), (2, Health::Alive), (3, Health::Lost)].into();
     assert!(plan(&directory, &health, 2).changes.is_empty(), "the disk of the old replica is gone");
+}
+
+#[test]
+fn a_change_that_waits_for_a_lost_node_gets_another_or_says_so() {
+    // Node 3 is being removed: node 1 alone would be no majority.
+    let change = Some(Change { goes: vec![on(3)], first_new: 10, ..Change::default() });
+    let removal = GroupRecord { replicas: vec![on(1), on(2)], change, ..wiped(1, &[2]) };
+    // Node 2 came with a new disk while node 3 was joining, and never got its vote.
+    let mut addition = wiped(1, &[2]);
+    addition.change.as_mut().expect("it changes").joins = 3;
+    let next = |group: &GroupRecord, nodes, silent| {
+        let (nodes, groups) = ((1..=nodes).map(node).collect(), vec![group.clone()]);
+        let health = (1..=4).map(|node| (node, if node == 2 { silent } else { Health::Alive })).collect();
+        plan(&Directory { nodes, groups, ..Directory::default() }, &health, 1)
+    };
+    for group in [&removal, &addition] {
+        let replaced = next(group, 4, Health::Lost);
+        let changes: Vec<_> = replaced.changes.iter().map(|one| (one.add, one.remove, one.cause())).collect();
+        assert_eq!((changes, replaced.room), (vec![(4, 2, Cause::Lost)], 0));
+        assert_eq!(next(group, 4, Health::Away).changes, [], "it may come back");
+    }
+    let stuck = next(&removal, 3, Health::Lost);
+    assert_eq!((stuck.changes.len(), stuck.room), (0, 1), "it holds up no other group");
+    assert!(stuck.obstacles[0].contains("group 1 cannot end without node 2"), "{stuck:?}");
+    let enough = GroupRecord { replicas: [1, 2, 4].map(on).into(), ..removal };
+    assert_eq!(next(&enough, 4, Health::Lost), Plan::default(), "nodes 1 and 4 end it");
 }
 
 #[test]

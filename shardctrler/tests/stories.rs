@@ -18,7 +18,7 @@ use flotilla_shardctrler::api::command::{
     Bootstrap, CancelMove, ChangeReplicas, Command, Configure, Drain, Join, Kind, Leave, Lock, Move,
     MoveMany, NewGroup, Placed, Register, Report, Unlock,
 };
-use flotilla_shardctrler::api::{Change, GroupRecord, Replica};
+use flotilla_shardctrler::api::{Cause, Change, GroupRecord, Replica};
 use flotilla_shardctrler::{Answer, Code, ConfigAnswer, Options, Query, Response, RowKey};
 use flotilla_types::ShardConfig;
 use goldenscript::ArgumentConsumer;
@@ -178,6 +178,7 @@ fn kind(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Box<dyn Err
             gid: required(args)?,
             add: key(args, "add", 0)?,
             remove: key(args, "remove", 0)?,
+            cause: if key(args, "lost", false)? { Cause::Lost } else { Cause::default() }.into(),
             ..ChangeReplicas::default()
         }),
         "placed" => Kind::Placed(Placed {

@@ -4,6 +4,7 @@
 //!   ChangeReplicas            the group's leader: learner, snapshot, joint change        Placed
 //!   ------------> change ------------------------------------------------------> none ------->
 //!                   |  another ChangeReplicas that removes the node that joins: the change is turned round, or goes elsewhere
+//!                   |  or that replaces a lost node: it becomes part of the change
 //!                   '-> change
 //! ```
 //!
@@ -29,6 +30,8 @@ pub(crate) fn change(draft: &mut Draft<'_, '_, '_>, wish: &ChangeReplicas) -> Ve
     ensure(wish.add != wish.remove, || format!("add, remove: both name node {}; name two", wish.add))?;
     match &group.change {
         Some(running) if is_same(running, wish) => return Ok(Grant::default()),
+        // The change might wait for that node for ever.
+        Some(_) if wish.cause() == Cause::Lost && wish.add != 0 && wish.remove != 0 => {}
         Some(running) if running.joins == 0 || wish.remove != running.joins => {
             return Err(busy(&group, running));
         }
@@ -122,6 +125,12 @@ fn turned_round(state: &ShardCtrler, group: &GroupRecord, running: &Change) -> R
         let gid = group.gid;
         let message = format!("remove: nothing would be left of group {gid}; add a replica elsewhere first");
         return Err(Refusal::refused(message));
+    }
+    if next.replicas.len() > REPLICAS_MAX {
+        return Err(Refusal::too_many(format!(
+            "remove: group {} would have more than {REPLICAS_MAX} replicas if all that are going stayed; wait until the change is done",
+            group.gid
+        )));
     }
     let (revision, first_new) = (state.counters.revision + 1, running.first_new);
     next.change = Some(Change { revision, cause: Cause::Undo.into(), joins: 0, goes, first_new });

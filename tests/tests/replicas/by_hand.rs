@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use flotilla_client::Client;
 use flotilla_proto::kv_v1::GetLedRequest;
 use flotilla_tests::cluster::{Cluster, View, eventually};
 use flotilla_tests::load::Appenders;
@@ -72,24 +73,17 @@ async fn b28_a_replica_comes_and_one_goes_under_traffic() {
     cluster.finish().await;
 }
 
-/// Only "no faster" is asked: a busy machine makes it slower, never wrong.
-#[tokio::test(flavor = "multi_thread")]
-async fn b28_a_snapshot_travels_no_faster_than_it_may() {
-    const ROWS: usize = 100;
-    const ROW_BYTES: usize = 50_000;
-    const BYTES_PER_SECOND: usize = 600_000;
-    // The last chunk is not waited for.
-    const CHUNK_BYTES: usize = 512 * 1024;
-    let cluster = Cluster::builder().nodes(4).shards(2).tiny_snapshots().start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
-    let limit = format!("snapshot-bytes-per-second={BYTES_PER_SECOND}");
-    cluster.flotilla(&["ctl", "settings", &limit]).await.expect(0, &[]);
+/// What [`fill_and_purge`] writes.
+const ROWS: usize = 100;
+const ROW_BYTES: usize = 50_000;
+
+/// Fills group 1, which has three replicas and tiny snapshots, with rows that a new replica can only get in a snapshot.
+pub async fn fill_and_purge(cluster: &Cluster, client: &Client) {
     // They do not compress.
     let mut data = rows("row-", ROWS, ROW_BYTES);
     data.values_mut().for_each(|value| rand::fill(&mut value[..]));
-    put_all(&client, &data).await;
-    let appenders = Appenders::start(&cluster, 2).await;
+    put_all(client, &data).await;
+    let appenders = Appenders::start(cluster, 2).await;
     let applied = |view: &View| view.replicas(1).map(|seen| seen.replica.applied).max().ok_or("no replica");
     let written = cluster.wait_view("how far the log is", |view| Ok(applied(view)?)).await;
     cluster
@@ -99,7 +93,21 @@ async fn b28_a_snapshot_travels_no_faster_than_it_may() {
             if all { Ok(()) } else { Err(format!("purged up to {purged:?} of {written}")) }
         })
         .await;
-    appenders.stop_and_judge(&client).await;
+    appenders.stop_and_judge(client).await;
+}
+
+/// Only "no faster" is asked: a busy machine makes it slower, never wrong.
+#[tokio::test(flavor = "multi_thread")]
+async fn b28_a_snapshot_travels_no_faster_than_it_may() {
+    const BYTES_PER_SECOND: usize = 600_000;
+    // The last chunk is not waited for.
+    const CHUNK_BYTES: usize = 512 * 1024;
+    let cluster = Cluster::builder().nodes(4).shards(2).tiny_snapshots().start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let limit = format!("snapshot-bytes-per-second={BYTES_PER_SECOND}");
+    cluster.flotilla(&["ctl", "settings", &limit]).await.expect(0, &[]);
+    fill_and_purge(&cluster, &client).await;
 
     let began = Instant::now();
     cluster.flotilla(&["ctl", "add-replica", "1", "4"]).await.expect(0, &[]);
@@ -198,7 +206,16 @@ async fn b28_a_leader_goes_where_it_is_told_to() {
     }
     // Also in a group that is only beginning.
     cluster.join_only(&client, &[(2, &[1, 2, 3])]).await;
-    let run = cluster.flotilla(&["ctl", "transfer-leader", "2", "3"]).await;
+    let run = eventually("group 2 has begun", Duration::from_secs(30), async || {
+        let began = Instant::now();
+        let run = cluster.flotilla(&["ctl", "transfer-leader", "2", "3"]).await;
+        if run.code == 0 {
+            return Ok(run);
+        }
+        assert!(began.elapsed() >= Duration::from_secs(1), "it was not waited for: {}", run.err);
+        Err(run.err)
+    })
+    .await;
     run.expect(0, &["node 3 leads group 2"]);
     appenders.more(10).await;
     appenders.stop_and_judge(&client).await;

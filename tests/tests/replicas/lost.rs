@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_tests::cluster::{Cluster, eventually};
 use flotilla_tests::load::Appenders;
 
-use crate::by_hand::wait_on;
+use crate::by_hand::{fill_and_purge, wait_on};
 
 /// The shortest silence that may be set.
 const LOST_AFTER_MS: u64 = 8000;
@@ -46,6 +46,36 @@ async fn b30_a_lost_node_is_replaced_and_comes_back_empty() {
             }
         })
         .await;
+    appenders.stop_and_judge(&client).await;
+    cluster.finish().await;
+}
+
+/// A replica is being added when another one loses its disk, and then its node: the change would wait for its vote for ever.
+#[tokio::test(flavor = "multi_thread")]
+async fn b30_a_lost_node_is_replaced_in_the_middle_of_a_change() {
+    let builder = Cluster::builder().nodes(5).shards(2).setting("node_lost_after_ms", LOST_AFTER_MS);
+    let cluster = builder.tiny_snapshots().start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 4])]).await;
+    fill_and_purge(&cluster, &client).await;
+    // A snapshot takes half a minute now.
+    cluster.flotilla(&["ctl", "settings", "snapshot-bytes-per-second=1"]).await.expect(0, &[]);
+    cluster.flotilla(&["ctl", "add-replica", "1", "3"]).await.expect(0, &[]);
+    cluster.kill9(&[4]);
+    cluster.node(4).wipe();
+    cluster.restart(&[4]);
+    eventually("the new disk is part of that change", Duration::from_secs(30), async || {
+        let directory = cluster.directory(&client).await;
+        let change = directory.group(1).and_then(|group| group.change.as_ref());
+        let both = change.is_some_and(|change| change.joins == 3 && change.goes.len() == 1);
+        both.then_some(()).ok_or_else(|| format!("{directory:?}"))
+    })
+    .await;
+    cluster.kill9(&[4]);
+    cluster.flotilla(&["ctl", "settings", "snapshot-bytes-per-second=default"]).await.expect(0, &[]);
+    let appenders = Appenders::start_on(&cluster, ["later".to_owned()], Duration::from_millis(3)).await;
+    wait_on(&cluster, 1, &[1, 2, 3, 5]).await;
+    appenders.more(20).await;
     appenders.stop_and_judge(&client).await;
     cluster.finish().await;
 }
