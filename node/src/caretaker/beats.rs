@@ -9,6 +9,7 @@ use flotilla_proto::ctrl_v1::{Beat, GroupRecord, beat};
 use flotilla_raft_store::LEADER_LAG_MAX;
 use flotilla_shardctrler::leadership::Led;
 use flotilla_shardctrler::placement::Health;
+use flotilla_types::GroupId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -16,6 +17,8 @@ use tokio::time::Instant;
 const AWAY_AFTER: Duration = Duration::from_secs(5);
 /// How long a replica that did not take over is left in peace: each attempt costs its group a leader for a moment.
 const REST: Duration = Duration::from_secs(60);
+/// How long beats may still tell of the time before a transfer: until the next one of every node, and one more for those under way.
+const OUTDATED_FOR: Duration = Duration::from_secs(2);
 /// How long a leader that somebody asked for by hand stays where it is.
 const HOLD: Duration = Duration::from_secs(600);
 
@@ -32,6 +35,8 @@ struct Heard {
     /// group several times.
     claims: BTreeSet<(u64, u64, u64, usize)>,
     held: BTreeMap<u64, Instant>,
+    /// When a group's leader was moved, and to which node.
+    moved: BTreeMap<u64, (Instant, u64)>,
     /// When a group's replica on a node was last asked to lead, in vain.
     failed: BTreeMap<(u64, u64), Instant>,
     obstacles: Vec<String>,
@@ -89,6 +94,12 @@ impl Beats {
         self.silence(node) > AWAY_AFTER
     }
 
+    /// Whether this node has led the controller for too short a time to know how these nodes are: some have yet to be heard.
+    pub fn is_early(&self, mut nodes: impl Iterator<Item = u64>) -> bool {
+        let heard = self.0.lock();
+        nodes.any(|node| !heard.nodes.contains_key(&node) && heard.silence(node) <= AWAY_AFTER)
+    }
+
     /// How a node is, if it is given up after `lost_after` of silence (0: never).
     pub fn health(&self, node: u64, lost_after: Duration) -> Health {
         let heard = self.0.lock();
@@ -109,7 +120,8 @@ impl Beats {
         self.0.lock().leader(group.gid, group.incarnation).map(|(node, _)| node)
     }
 
-    /// Who leads each of these groups, and what that costs.
+    /// Who leads each of these groups, and what that costs. Of a leader that was just moved beats are not believed: if only the old one's
+    /// is new, nobody would lead, and a balance that is good would look uneven.
     pub fn led<'g>(
         &self,
         groups: impl Iterator<Item = &'g GroupRecord>,
@@ -117,7 +129,10 @@ impl Beats {
     ) -> BTreeMap<u64, Led> {
         let heard = self.0.lock();
         let led = |group: &GroupRecord| {
-            let (node, _) = heard.leader(group.gid, group.incarnation)?;
+            let node = match heard.moved.get(&group.gid) {
+                Some((at, node)) if at.elapsed() <= OUTDATED_FOR => *node,
+                _ => heard.leader(group.gid, group.incarnation)?.0,
+            };
             Some((group.gid, Led { node, load: cost(group) }))
         };
         groups.filter_map(led).collect()
@@ -136,6 +151,13 @@ impl Beats {
         close && !rests && heard.present(node).is_some_and(|beat| !beat.stopping)
     }
 
+    /// A group's replica on a node was asked to lead and does.
+    pub fn moved(&self, gid: u64, node: u64) {
+        let mut heard = self.0.lock();
+        heard.moved.retain(|_, (at, _)| at.elapsed() <= OUTDATED_FOR);
+        heard.moved.insert(gid, (Instant::now(), node));
+    }
+
     /// A group's replica on a node was asked to lead and does not.
     pub fn failed(&self, gid: u64, node: u64) {
         let mut heard = self.0.lock();
@@ -148,11 +170,13 @@ impl Beats {
         self.0.lock().held.insert(gid, Instant::now());
     }
 
-    /// The groups whose leaders somebody asked for.
-    pub fn held(&self) -> BTreeSet<u64> {
+    /// The groups whose leaders stay: those that somebody asked for; and the controller, while its next leader would forget that, or for how
+    /// long one of these nodes has been silent.
+    pub fn held(&self, mut nodes: impl Iterator<Item = u64>) -> BTreeSet<u64> {
         let mut heard = self.0.lock();
         heard.held.retain(|_, at| at.elapsed() <= HOLD);
-        heard.held.keys().copied().collect()
+        let remembers = !heard.held.is_empty() || nodes.any(|node| heard.silence(node) > AWAY_AFTER);
+        heard.held.keys().copied().chain(remembers.then_some(GroupId::CONTROLLER.get())).collect()
     }
 
     /// Why something that should be done cannot be.
@@ -190,6 +214,49 @@ mod tests {
         assert_eq!(leader(), Some(2), "node 1 leads another group now");
         tokio::time::advance(2 * AWAY_AFTER).await;
         assert_eq!(leader(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_that_was_moved_counts_at_its_new_node_until_beats_can_say_so() {
+        let beats = Beats::default();
+        let say = |node, term, leads| {
+            let groups = vec![beat::Group { gid: 7, term, leads, ..beat::Group::default() }];
+            beats.note(Beat { node, groups, ..Beat::default() });
+        };
+        let group = GroupRecord { gid: 7, ..GroupRecord::default() };
+        let leader = || beats.led([&group].into_iter(), |_| None).get(&7).map(|led| led.node);
+        say(1, 5, true);
+        say(2, 5, false);
+        beats.moved(7, 2);
+        assert_eq!(leader(), Some(2), "both beats are old");
+        say(1, 6, false);
+        assert_eq!(leader(), Some(2), "one is");
+        tokio::time::advance(OUTDATED_FOR + Duration::from_millis(1)).await;
+        say(3, 7, true);
+        assert_eq!(leader(), Some(3), "beats count again");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_leader_waits_for_all_nodes_but_not_for_long() {
+        let beats = Beats::default();
+        beats.begin();
+        beats.note(Beat { node: 1, ..Beat::default() });
+        assert!(!beats.is_early(1..=1) && beats.is_early(1..=2));
+        tokio::time::advance(2 * AWAY_AFTER).await;
+        assert!(!beats.is_early(1..=2), "node 2 is silent");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_controller_stays_while_its_leader_has_something_to_remember() {
+        let beats = Beats::default();
+        beats.begin();
+        assert_eq!(beats.held(1..=2), BTreeSet::new());
+        beats.hold(7);
+        assert_eq!(beats.held(1..=2), [0, 7].into());
+        tokio::time::advance(2 * HOLD).await;
+        beats.note(Beat { node: 1, ..Beat::default() });
+        assert_eq!(beats.held(1..=1), BTreeSet::new());
+        assert_eq!(beats.held(1..=2), [0].into(), "node 2 is silent");
     }
 
     #[tokio::test(start_paused = true)]

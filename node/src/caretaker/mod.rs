@@ -19,12 +19,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_cloud_migration::{Record, State, work};
 use flotilla_proto::ctrl_v1::{Directory, GroupRecord};
 use flotilla_raft_store::{Group, Role};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::command::{ChangeReplicas, Kind};
 use flotilla_shardctrler::api::settings::NODE_LOST_AFTER_MS_MIN;
-use flotilla_shardctrler::api::{Code, Command, GroupState};
+use flotilla_shardctrler::api::{Cause, Code, Command, GroupState};
 use flotilla_shardctrler::leadership::{self, Transfer};
 use flotilla_shardctrler::placement::{self, Health};
 use tokio::time::{Instant, sleep_until};
@@ -113,7 +114,10 @@ impl Care {
             self.local.beats.begin();
         }
         let machine = self.group.machine();
-        self.place(&machine).await;
+        let nodes = machine.directory().nodes.iter().map(|record| record.node);
+        if !self.local.beats.is_early(nodes) {
+            self.place(&machine).await;
+        }
         self.spread(&machine).await;
     }
 
@@ -121,7 +125,12 @@ impl Care {
         let directory = machine.directory();
         let rules = Rules::of(directory, &self.local.options.settings);
         let health = health(&self.local, directory);
-        let plan = placement::plan(directory, &health, rules.replica_changes_max);
+        let mut plan = placement::plan(directory, &health, rules.replica_changes_max);
+        plan.changes.retain(|change| {
+            let obstacle = carried_by(machine, change);
+            plan.obstacles.extend(obstacle.clone());
+            obstacle.is_none()
+        });
         if self.local.beats.set_obstacles(&plan.obstacles) {
             plan.obstacles.iter().for_each(|obstacle| warn!("{obstacle}"));
         }
@@ -169,9 +178,10 @@ impl Care {
         let (rules, beats) = (Rules::of(directory, &self.local.options.settings), &self.local.beats);
         let there = directory.groups.iter().filter(|group| group.state() != GroupState::TornDown);
         let cost = |group: &GroupRecord| self.local.reports.cost(group, &machine.latest().shards);
+        let held = beats.held(there.clone().flat_map(|group| &group.replicas).map(|replica| replica.node));
         let led = beats.led(there, cost);
         let fit = |group: &_, node| beats.is_fit(group, node);
-        let transfers = leadership::spread(directory, &led, &beats.held(), fit, TRANSFERS_MAX);
+        let transfers = leadership::spread(directory, &led, &held, fit, TRANSFERS_MAX);
         let drained = |node| directory.node(node).is_some_and(|record| record.drained);
         let (away, even): (Vec<Transfer>, Vec<Transfer>) =
             transfers.into_iter().partition(|transfer| drained(transfer.from));
@@ -196,6 +206,20 @@ impl Care {
             self.local.beats.failed(gid, to);
         }
     }
+}
+
+/// Why a replica that could leave its node stays for now: a migration may read it, or the node has files that nobody else has. A drain
+/// would call that node safe to stop.
+fn carried_by(machine: &ShardCtrler, change: &ChangeReplicas) -> Option<String> {
+    let ChangeReplicas { gid, remove, .. } = *change;
+    let is_new = machine.directory().group(gid)?.change.is_none();
+    let needs =
+        |record: &&Record| record.state() < State::Upload || work::of_node(record, remove).next().is_some();
+    let id =
+        machine.migrations().values().find(needs).filter(|_| is_new && change.cause() != Cause::Lost)?.id;
+    Some(format!(
+        "the replica of group {gid} stays on node {remove} while migration {id} needs it: wait, or flotilla migration cancel"
+    ))
 }
 
 #[cfg(test)]

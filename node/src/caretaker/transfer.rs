@@ -35,7 +35,10 @@ pub async fn carry_out(local: &Local, group: &GroupRecord, node: u64) -> Result<
         let known = local.topology.now();
         let Some(address) = known.address(NodeId(next)) else { continue };
         match local.controller.hand_over(address, request).await {
-            Ok(answer) if answer.done => return Ok(()),
+            Ok(answer) if answer.done => {
+                local.beats.moved(group.gid, node);
+                return Ok(());
+            }
             Ok(answer) if answer.elsewhere && answer.leader_node != 0 => queue.insert(0, answer.leader_node),
             Ok(answer) if answer.elsewhere => {}
             Ok(answer) if answer.tried => return Err(NotDone::InVain(answer.refusal)),

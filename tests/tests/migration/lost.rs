@@ -1,13 +1,14 @@
-//! All nodes of a group die while it is dumped: nobody is waited for without end, and the others serve again.
+//! All nodes of a group die while it is dumped: nobody is waited for without end, and the others serve again. And a node that is
+//! drained is not called safe to stop while it alone has files.
 
 use std::time::{Duration, Instant};
 
 use flotilla_client::Kind;
 use flotilla_proto::kv_v1::Code;
-use flotilla_tests::cluster::{Cluster, key_of};
+use flotilla_tests::cluster::{Cluster, eventually, key_of};
 use flotilla_types::ShardId;
 
-use crate::stage::{Stage, Store};
+use crate::stage::{PATIENCE, Stage, Store};
 
 /// While it is frozen and, with `pinned`, after the thaw.
 #[tokio::test(flavor = "multi_thread")]
@@ -54,4 +55,26 @@ async fn a_group_whose_nodes_are_all_dead_is_given_up() {
         stage.over().await;
         stage.assert_tidy(until).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_waits_for_a_node_that_has_files_to_send() {
+    let Some(store) = Store::start() else { return };
+    let stage = Stage::of(store, Cluster::builder().nodes(4).shards(2), &[(1, &[1, 2, 3])]).await;
+    stage.fill(4000).await;
+    stage.start("drained", &["--codec=none", "--upload-bytes-per-second=20000"]).await;
+    let caught = stage.until("upload", |status| status["state"] == "upload").await;
+    let node = caught["groups"][0]["node"].to_string();
+    stage.cluster.flotilla(&["ctl", "drain", &node]).await.expect(0, &["is being drained"]);
+    let why = format!("group 1 stays on node {node} while migration {} needs it", caught["id"]);
+    eventually("it is said what the drain waits for", PATIENCE, async || {
+        let said = stage.cluster.flotilla(&["ctl", "nodes"]).await.out;
+        if said.contains(&why) { Ok(()) } else { Err(said) }
+    })
+    .await;
+    stage.cluster.flotilla(&["ctl", "drain", &node]).await.expect(0, &["2 replicas are to go"]);
+    stage.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &[]);
+    stage.cluster.flotilla(&["ctl", "drain", &node, "--wait"]).await.expect(0, &["safe to stop"]);
+    stage.over().await;
+    stage.assert_tidy("drained").await;
 }
