@@ -29,6 +29,8 @@ const LONG_PIECE_BYTES: usize = 64 * 1024;
 const CHANGES_ENOUGH: usize = 256;
 /// The last so many are not cut up like that: short rounds would not shrink. A write makes two, of its key and of its lane.
 const CHANGES_LAST: u64 = 2048;
+/// A new owner that is so many changes behind has stood still since it found that little remains.
+const CHANGES_STALE: u64 = 8 * CHANGES_LAST;
 
 /// `Query::Transfer`.
 pub(crate) struct Ask {
@@ -51,7 +53,10 @@ impl ShardKv {
             if cursor.counter > moving.changes {
                 return Ok(TransferAnswer::NotReady);
             }
-            if ask.seal && !moving.sealed {
+            // Writers would wait for all that it has missed. It gets an ordinary piece, and hears how much remains.
+            let is_stale = moving.changes - cursor.counter > CHANGES_STALE
+                && cursor.rounds < self.options.limits.delta_rounds_max;
+            if ask.seal && !moving.sealed && !is_stale {
                 return Ok(TransferAnswer::SealFirst);
             }
         }

@@ -6,9 +6,11 @@ mod world;
 
 use flotilla_shardkv::api::command::{Kind, Write};
 use flotilla_shardkv::api::op::Op;
-use flotilla_shardkv::api::{Answer, Code, Command, Query, TransferAnswer, TransferPhase, WriteId};
+use flotilla_shardkv::api::{
+    Answer, Code, Command, Query, TransferAnswer, TransferCursor, TransferPhase, WriteId,
+};
 use flotilla_shardkv::{Action, Options};
-use flotilla_types::{ConfigNum, Engine, GroupId, Machine, ShardConfig, Txn};
+use flotilla_types::{ConfigNum, Engine, GroupId, Machine, ShardConfig, ShardId, Txn};
 use world::Replica;
 
 const NOW_MS: u64 = 1_000_000;
@@ -51,7 +53,8 @@ fn writes(numbers: std::ops::Range<u64>, keys: u64) -> impl Iterator<Item = Kind
     })
 }
 
-fn chase(keys: u64, writes_per_piece: u64, bytes_max: usize) -> Chase {
+/// A shard with so many keys has begun to move: its old owner and its new one.
+fn owners(keys: u64) -> (Replica, Replica) {
     let replica = |gid| Replica::new(Options::new(GroupId(gid), ConfigNum(1), 1));
     let (mut source, mut target) = (replica(1), replica(2));
     let config = |num, gid| Kind::Adopt(ShardConfig { num, shards: vec![gid] });
@@ -59,23 +62,37 @@ fn chase(keys: u64, writes_per_piece: u64, bytes_max: usize) -> Chase {
     apply(&mut source, writes(0..keys, keys));
     apply(&mut source, [config(2, 2)]);
     apply(&mut target, [config(1, 1), config(2, 2)]);
+    (source, target)
+}
+
+/// The next piece that the new owner asks for, and whether it asks for the seal with it.
+fn next_pull(target: &Replica) -> (TransferCursor, bool) {
+    let pull = target.kv.actions().into_iter().find_map(|action| match action {
+        Action::Pull { cursor, seal, .. } => Some((cursor, seal)),
+        _ => None,
+    });
+    pull.expect("the shard is on its way")
+}
+
+fn ask(source: &Replica, cursor: TransferCursor, seal: bool, bytes_max: usize) -> TransferAnswer {
+    let query =
+        Query::Transfer { shard: ShardId(0), config: ConfigNum(2), cursor: Some(cursor), seal, bytes_max };
+    let Answer::Transfer(answer) = source.query(query) else { panic!("another answer") };
+    answer
+}
+
+fn chase(keys: u64, writes_per_piece: u64, bytes_max: usize) -> Chase {
+    let (mut source, mut target) = owners(keys);
     let (mut written, mut pieces, mut remaining_bytes) = (keys, 0, 0);
     let mut all = Vec::new();
     loop {
-        let actions = target.kv.actions();
-        let pull = actions.iter().find_map(|action| match action {
-            Action::Pull { shard, config, cursor, seal, .. } => Some((*shard, *config, cursor, *seal)),
-            _ => None,
-        });
-        let (shard, config, cursor, seal) = pull.expect("the shard is on its way");
+        let (cursor, seal) = next_pull(&target);
         if seal {
             return Chase { pieces, rounds: cursor.rounds, remaining_bytes, all };
         }
         pieces += u32::from(cursor.phase() == TransferPhase::Delta);
         assert!(pieces < 1000, "it does not end");
-        let cursor = Some(cursor.clone());
-        let query = Query::Transfer { shard, config, cursor, seal, bytes_max };
-        let Answer::Transfer(TransferAnswer::Chunk(chunk)) = source.query(query) else { panic!("no piece") };
+        let TransferAnswer::Chunk(chunk) = ask(&source, cursor, seal, bytes_max) else { panic!("no piece") };
         remaining_bytes = chunk.remaining_bytes;
         let (rows, insert) = (chunk.rows.len(), Command { kind: Some(Kind::InsertShards(chunk)) });
         all.push((rows, target.kv.part(&insert, 1).is_some()));
@@ -98,6 +115,25 @@ fn a_copy_that_is_slower_than_the_writers_ends_after_some_rounds() {
     let Chase { pieces, rounds, remaining_bytes, .. } = chase(2000, 60, PIECE_BYTES);
     assert_eq!(rounds, 7, "after {pieces} pieces");
     assert!(remaining_bytes > 64 * 1024, "{remaining_bytes} bytes: they were caught up with");
+}
+
+#[test]
+fn a_copy_that_stood_still_catches_up_again_before_the_seal() {
+    const KEYS: u64 = 20_000;
+    let (mut source, mut target) = owners(10);
+    let mut copy = |source: &Replica| {
+        let (cursor, seal) = next_pull(&target);
+        let TransferAnswer::Chunk(chunk) = ask(source, cursor, seal, PIECE_BYTES) else { panic!("no piece") };
+        apply(&mut target, [Kind::InsertShards(chunk)]);
+        next_pull(&target)
+    };
+    let (cursor, seal) = copy(&source);
+    assert!(seal, "nothing remains");
+    assert_eq!(ask(&source, cursor.clone(), seal, PIECE_BYTES), TransferAnswer::SealFirst);
+    apply(&mut source, writes(10..KEYS, KEYS));
+    assert!(!copy(&source).1, "it has heard that much remains");
+    let chased_enough = TransferCursor { rounds: 7, ..cursor };
+    assert_eq!(ask(&source, chased_enough, seal, PIECE_BYTES), TransferAnswer::SealFirst);
 }
 
 #[test]

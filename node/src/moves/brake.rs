@@ -45,8 +45,7 @@ impl Brake {
     /// The new owner asks for changes, of which `rounds` rounds were hardly smaller than the one before. `rate`: writes a second as they
     /// are now.
     pub fn round(&self, gid: GroupId, shard: ShardId, config: ConfigNum, rounds: u32, rate: f64) {
-        // The greatest number means that the shard is sealed: nobody writes.
-        if rounds <= ROUNDS_FREE || rounds == u32::MAX {
+        if rounds <= ROUNDS_FREE {
             return;
         }
         let now = Instant::now();
@@ -60,6 +59,13 @@ impl Brake {
         let halvings = (rounds - ROUNDS_FREE).min(HALVINGS_MAX);
         hold.rate = (hold.free_rate / f64::from(1 << halvings)).max(RATE_MIN);
         hold.until = now + HOLD;
+    }
+
+    /// The shard is sealed: whoever still comes is to hear at once where it went.
+    pub fn release(&self, gid: GroupId, shard: ShardId) {
+        if let Some(hold) = self.0.lock().get_mut(&(gid, shard)) {
+            hold.until = Instant::now();
+        }
     }
 
     /// Whether a shard's writers are slowed.
@@ -137,6 +143,9 @@ mod tests {
         assert!(said <= half + quarter && 2 * said >= half + quarter, "{said} of {} ms", half + quarter);
         tokio::time::advance(HOLD).await;
         assert_eq!(hundred_writes(&brake).await, 0, "free again");
+        brake.round(AT.0, AT.1, AT.2, ROUNDS_FREE + 2, 100.0);
+        brake.release(AT.0, AT.1);
+        assert_eq!(hundred_writes(&brake).await, 0, "sealed");
         brake.forget(AT.0, |_| false);
         assert!(brake.of(AT.0).is_empty());
     }

@@ -111,6 +111,8 @@ impl Moves {
         entry.progress.last_error.clear();
         entry.failures = 0;
         entry.complete = chunk.last.is_some();
+        // The old owner may have found that too much remains.
+        entry.sealing = entry.sealing.filter(|_| is_sealed(chunk));
         if entry.sealing.is_none() {
             step(chunk).clone_into(&mut entry.progress.step);
         }
@@ -158,17 +160,27 @@ impl Moves {
         self.entries.lock().get(&key).map_or(0, |entry| entry.failures)
     }
 
-    /// The moves into one group, those that ended first. What this node once drove and another one has finished since is
-    /// forgotten: `still` says which moves are under way.
+    /// The group is not led from here: another node finishes what this one drove.
+    pub fn forget(&self, gid: GroupId) {
+        self.entries.lock().retain(|key, _| key.gid != gid);
+    }
+
+    /// The moves into one group, those that ended first. `still` says which moves are under way: a last piece is applied a
+    /// moment before [`Moves::committed`] hears of it.
     pub fn of(&self, gid: GroupId, still: impl Fn(ShardId, ConfigNum) -> bool) -> Vec<MoveProgress> {
-        let mut entries = self.entries.lock();
-        entries.retain(|key, _| key.gid != gid || still(key.shard, key.config));
+        let entries = self.entries.lock();
         let first = Key { gid, config: ConfigNum(0), shard: ShardId(0) };
         let own = entries.range(first..).take_while(|(key, _)| key.gid == gid);
+        let own = own.filter(|(key, _)| still(key.shard, key.config));
         let ended = self.ended.lock();
         let history = ended.iter().filter(|(key, _)| key.gid == gid).map(|(_, progress)| progress.clone());
         history.chain(own.map(|(_, entry)| entry.shown())).collect()
     }
+}
+
+/// Whether the old owner had stopped serving when it cut this piece.
+pub fn is_sealed(chunk: &Chunk) -> bool {
+    chunk.last.is_some() || chunk.next.as_ref().is_some_and(|next| next.rounds == u32::MAX)
 }
 
 fn step(chunk: &Chunk) -> &'static str {
@@ -221,6 +233,7 @@ mod tests {
         tokio::time::advance(Duration::from_millis(7)).await;
         moves.received(KEY, &piece(0, true), 100);
         tokio::time::advance(Duration::from_millis(3)).await;
+        assert_eq!(moves.of(GroupId(2), |_, _| false), [], "somebody looks between apply and answer");
         moves.committed(KEY);
         let ended = moves.of(GroupId(2), |_, _| false).remove(0);
         assert_eq!((ended.pause_ms, ended.step.as_str(), ended.ended), (10, "arrived", true));
@@ -237,7 +250,8 @@ mod tests {
             moves.end(key, "taken back");
         }
         moves.asking(KEY, GroupId(1), false, 0);
-        assert_eq!(moves.of(GroupId(2), |_, _| false).len(), ENDED_MAX);
+        assert_eq!(moves.of(GroupId(2), |_, _| true).len(), ENDED_MAX + 1);
+        moves.forget(GroupId(2));
         assert_eq!(moves.of(GroupId(2), |_, _| true).len(), ENDED_MAX, "forgotten for good");
     }
 }

@@ -23,7 +23,7 @@ impl Inner {
         cursor: TransferCursor,
         seal: bool,
     ) -> Result<Outcome, Failure> {
-        self.unless_silent(from)?;
+        self.unless_silent(from, seal)?;
         // Torn down, it has settled this move, and this group would have everything had it been finished.
         if self.topology.now().directory.departed(from.get(), config.previous().get()) {
             return Ok(Outcome::Transfer(TransferAnswer::OutDated));
@@ -31,7 +31,7 @@ impl Inner {
         let key = self.key(shard, config);
         let slot = self.turn(key, from, &cursor, seal).await;
         // That may have taken long.
-        self.unless_silent(from)?;
+        self.unless_silent(from, seal)?;
         let transfer = self.piece(key, from, cursor, seal).await?;
         if let (TransferAnswer::Chunk(_), Some(slot)) = (&transfer, slot) {
             self.pace.keep(key, slot);
@@ -39,9 +39,9 @@ impl Inner {
         Ok(Outcome::Transfer(transfer))
     }
 
-    // A source that does not answer must not hold the turns of those that do.
-    fn unless_silent(&self, from: GroupId) -> Result<(), Failure> {
-        match self.peers.is_silent(from) {
+    // A source that does not answer must not hold the turns of those that do. The last part holds none, and writers may be waiting for it.
+    fn unless_silent(&self, from: GroupId, seal: bool) -> Result<(), Failure> {
+        match !seal && self.peers.is_silent(from) {
             true => Err(Failure(format!("group {from} did not answer a moment ago"))),
             false => Ok(()),
         }

@@ -84,7 +84,10 @@ fn moves(node: &Local, id: ReplicaId, leads: bool, group: Option<&GroupStatus>) 
             .next()
     };
     let pulling = |shard, config: ConfigNum| phase(shard) == Some((ShardPhase::Pulling, config.get()));
-    let mut moves = node.moves.of(id.gid, |shard, config| leads && pulling(shard, config));
+    if !leads {
+        node.moves.forget(id.gid);
+    }
+    let mut moves = node.moves.of(id.gid, pulling);
     let leaves = |shard| matches!(phase(shard), Some((ShardPhase::BePulling | ShardPhase::Sealed, _)));
     node.brake.forget(id.gid, leaves);
     moves.extend(node.brake.of(id.gid).into_iter().map(|(shard, config, slowed)| MoveProgress {

@@ -13,6 +13,7 @@ use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 
 use super::commands::Commands;
 use super::{leader_hint, propose_refusal};
+use crate::moves::is_sealed;
 
 impl Commands {
     /// The next piece. Any replica that has applied the adoption answers from what it has applied; the seal is the leader's.
@@ -38,7 +39,11 @@ impl Commands {
         };
         match answer {
             Some(TransferAnswer::Chunk(chunk)) => {
-                self.slow_down(gid, request);
+                if is_sealed(&chunk) {
+                    self.replicas().node().brake.release(gid, ShardId(request.shard));
+                } else {
+                    self.slow_down(gid, request);
+                }
                 let chunk = chunk.to_bytes();
                 let crc32c = crc32c::crc32c(&chunk);
                 let applied = group.status().progress.applied.unwrap_or(0);
