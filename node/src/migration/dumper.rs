@@ -212,7 +212,7 @@ impl Dumper<'_> {
         };
         let writing =
             Writing::begin(carrier, record, file, pin).map_err(|error| DumpTrouble::failed(gid, &error))?;
-        let written = writing.run(&carrier.pace(record), stop).await;
+        let written = writing.run(&carrier.pace(record), &self.replicas.node().meters, stop).await;
         let written = written.and_then(|dumped| match &file.dumped {
             Some(first) => same(file.index, first, &dumped).map(|()| dumped),
             None => Ok(dumped),

@@ -185,7 +185,7 @@ impl Store {
         if !error.is_retryable() {
             return Trouble::Hopeless(target::failure(error, State::Upload));
         }
-        if self.failures > STORE_TRIES {
+        if self.failures >= STORE_TRIES {
             let limit = format!("{STORE_TRIES} tries in which nothing arrived");
             return Trouble::Hopeless(target::given_up(error, State::Upload, &limit));
         }
@@ -346,7 +346,6 @@ impl Carrying {
     async fn make(&self, record: &Record, file: &File) -> Result<(), Trouble> {
         let dumped = dumper::dump(&self.replicas, record, file, &self.stop).await;
         let dumped = dumped.map_err(|trouble| self.hopeless(&trouble, record))?;
-        self.replicas.node().meters.dumped(dumped.raw_bytes);
         self.replicas.node().meters.problem("");
         self.propose(Kind::FileDumped(FileDumped { file: file.index, dumped: Some(dumped) })).await?;
         Ok(())
@@ -439,7 +438,7 @@ mod tests {
         let mut store = Store::default();
         for parts in 1..4 {
             store.look(&[sent(parts)]);
-            let goes_on = (0..STORE_TRIES)
+            let goes_on = (1..STORE_TRIES)
                 .all(|_| matches!(store.failed(&Record::default(), &busy), Trouble::Passing(_)));
             assert!(goes_on, "{parts} parts arrived");
         }

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::carrier::Carrier;
 use super::dumper::{DumpTrouble, blocking, borrowed};
+use super::metrics::Meters;
 use super::pace::Pace;
 
 /// How many bytes of rows are written between two looks at the cancellation and at the rate.
@@ -56,7 +57,12 @@ impl Writing {
     }
 
     /// Writes all of it. Answers when it is on the disk, under the name of what is unfinished.
-    pub async fn run(mut self, pace: &Pace, stop: &CancellationToken) -> Result<Dumped, DumpTrouble> {
+    pub async fn run(
+        mut self,
+        pace: &Pace,
+        meters: &Meters,
+        stop: &CancellationToken,
+    ) -> Result<Dumped, DumpTrouble> {
         let gid = self.pin.replica().gid;
         loop {
             if stop.is_cancelled() {
@@ -69,11 +75,13 @@ impl Writing {
                     // Out of turn: another file is packed while the disk is waited for.
                     let synced = blocking(move || file.sync()).await;
                     synced.map_err(|error| DumpTrouble::failed(gid, &StepError::from(error)))?;
+                    meters.dumped(bytes);
                     pace.take(bytes).await;
                     return Ok(dumped);
                 }
                 Step::More(writing, bytes) => {
                     self = *writing;
+                    meters.dumped(bytes);
                     pace.take(bytes).await;
                 }
             }

@@ -82,7 +82,7 @@ async fn take(group: &Group<ShardKv>, request: StepRequest) -> Result<StepRespon
         Step::Rows(rows) => {
             if crc32c::crc32c(&rows) != request.crc32c {
                 return Err(Reply::refused(
-                    Code::Invalid,
+                    Code::NotReady,
                     "rows of a restore arrived damaged: send them again",
                 ));
             }

@@ -14,6 +14,7 @@ pub mod lock;
 mod nodes;
 mod perform;
 mod run;
+mod stall;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

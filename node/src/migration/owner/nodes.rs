@@ -7,6 +7,7 @@ use std::time::Duration;
 use flotilla_cloud_migration::command::{Assign, Kind};
 use flotilla_cloud_migration::work::Task;
 use flotilla_cloud_migration::{Failure, FreezeUntil, Group, Record, State};
+use flotilla_proto::ctrl_v1::Directory;
 use flotilla_proto::identity::stamp;
 use flotilla_proto::migration_v1::{WorkRequest, WorkResponse};
 use flotilla_types::NodeId;
@@ -15,9 +16,10 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::perform::{Outcome, Owner, failure};
+use super::stall::Stalls;
 
 /// Once writes go on, whoever has what is left to send is waited for this many times longer.
-const ALONE_TIMES: u64 = 30;
+pub(super) const ALONE_TIMES: u64 = 30;
 
 impl Owner {
     /// What a node says of its work; none if it does not answer.
@@ -30,10 +32,12 @@ impl Owner {
         answer.await.ok()
     }
 
-    /// Gives a group to the best node that answers: one that has it open and does not lead it, with the least to do.
+    /// Gives a group to the best node that answers: one whose replica is not just coming or going, that has it open and does not lead
+    /// it, with the least to do.
     pub async fn assign(&self, record: &Record, gid: u64, without: u64) -> Outcome {
         let Some(group) = record.group(gid) else { return Outcome::Done };
-        let mut best: Option<(bool, bool, usize, u64, u64)> = None;
+        let mut best: Option<(bool, bool, bool, usize, u64, u64)> = None;
+        let known = self.replicas.node().topology.now();
         let readers: Vec<u64> = group.readers().filter(|node| *node != without).collect();
         for node in readers {
             let Some(work) = self.work_of(node).await else { continue };
@@ -42,7 +46,7 @@ impl Owner {
             let load = record.groups.iter().filter(|group| group.node == node).count();
             // Groups that are given away at the same moment are to go to different nodes.
             let turn = node.wrapping_add(gid) % group.nodes.len().max(1) as u64;
-            let rank = (held.is_none(), leads, load, turn, node);
+            let rank = (!is_settled(&known.directory, gid, node), held.is_none(), leads, load, turn, node);
             best = Some(best.map_or(rank, |best| best.min(rank)));
         }
         let Some((.., node)) = best else {
@@ -53,15 +57,24 @@ impl Owner {
     }
 }
 
+/// Whether a node has a replica of the group that is not new: one that is may wait for its snapshot for long.
+fn is_settled(directory: &Directory, gid: u64, node: u64) -> bool {
+    directory.group(gid).is_some_and(|group| {
+        let first_new = group.change.as_ref().map_or(u64::MAX, |change| change.first_new);
+        group.replicas.iter().any(|replica| replica.node == node && replica.member < first_new)
+    })
+}
+
 /// Watches over the nodes at work.
 pub(super) struct Nodes {
     owner: Arc<Owner>,
     heard: Arc<Mutex<BTreeMap<u64, Instant>>>,
+    stalls: Stalls,
 }
 
 impl Nodes {
     pub fn new(owner: Arc<Owner>) -> Self {
-        Self { owner, heard: Arc::default() }
+        Self { owner, heard: Arc::default(), stalls: Stalls::default() }
     }
 
     /// Asks every node that has something to do, in the background, and gives the work of the silent ones to others.
@@ -77,9 +90,13 @@ impl Nodes {
             let (owner, heard, record, group) =
                 (self.owner.clone(), self.heard.clone(), record.clone(), group.clone());
             let spawner = self.owner.replicas.node().env.spawner.clone();
+            let stalls = self.stalls.clone();
             spawner.spawn(async move {
-                if owner.work_of(group.node).await.is_some() {
+                if let Some(work) = owner.work_of(group.node).await {
                     heard.lock().insert(group.node, Instant::now());
+                    if let Some(message) = stalls.look(&record, &group, &work) {
+                        owner.give_up(&record, message).await;
+                    }
                 } else if since.elapsed() > patience {
                     owner.replace(&record, &group, since.elapsed()).await;
                 }
@@ -117,6 +134,10 @@ impl Owner {
             return;
         }
         let message = format!("node {} has been silent for {} s, and {why}", group.node, silent.as_secs());
+        self.give_up(record, message).await;
+    }
+
+    async fn give_up(&self, record: &Record, message: String) {
         if let Err(error) = self.propose(Kind::Fail(failure("node_lost", record, message, true))).await {
             tracing::debug!(%error, "failure not recorded");
         }

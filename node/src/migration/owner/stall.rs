@@ -1,0 +1,87 @@
+//! A node that answers may still get nowhere: it cannot reach the controller, say, or its disk hangs. Groups would be read-only for as long.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_cloud_migration::{Group, Record, State};
+use flotilla_proto::migration_v1::WorkResponse;
+use flotilla_types::limits::VALUE_BYTES_MAX;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::nodes::ALONE_TIMES;
+
+/// To plan, a node reads its large shards, at least so fast, and nothing shows it.
+const PLAN_BYTES_PER_SECOND: u64 = 10_000_000;
+
+/// How far the dump of a group is: its assignment, files planned, files made, and all bytes that its node has dumped.
+type Mark = (u32, u32, u32, u64);
+
+/// Since when the dump of each group has stood where it is; cheap to clone.
+#[derive(Clone, Default)]
+pub(super) struct Stalls(Arc<Mutex<BTreeMap<u64, (Mark, Instant)>>>);
+
+impl Stalls {
+    /// Takes note of what a group's node says. If it has dumped nothing for too long, says so in words.
+    pub fn look(&self, record: &Record, group: &Group, work: &WorkResponse) -> Option<String> {
+        let Group { gid, node, .. } = *group;
+        let mut stalls = self.0.lock();
+        if record.state() != State::Dump || (group.planned_all && group.dumped >= group.planned) {
+            stalls.remove(&gid);
+            return None;
+        }
+        let now = ((group.assignment, group.planned, group.dumped, work.bytes_dumped), Instant::now());
+        let seen = stalls.entry(gid).or_insert(now);
+        if seen.0 != now.0 {
+            *seen = now;
+        }
+        let stood = seen.1.elapsed();
+        (stood > patience(record, group, work)).then(|| {
+            format!(
+                "node {node} answers, but has dumped nothing of group {gid} for {} s: see its log, its disk, and whether it reaches the \
+                 controller, then retry; a longer --node-timeout-ms gives it more",
+                stood.as_secs()
+            )
+        })
+    }
+}
+
+fn patience(record: &Record, group: &Group, work: &WorkResponse) -> Duration {
+    let options = record.options.clone().unwrap_or_default().filled();
+    let held = work.groups.iter().fold(0, |sum, held| held.bytes.saturating_add(sum));
+    let planning = if group.planned_all { 0 } else { held / PLAN_BYTES_PER_SECOND };
+    // Under a limit, one large row is followed by a long rest.
+    let resting = (VALUE_BYTES_MAX as u64).checked_div(options.dump_bytes_per_second).unwrap_or(0);
+    Duration::from_millis(options.node_timeout_ms.saturating_mul(ALONE_TIMES))
+        + Duration::from_secs(planning + resting)
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_cloud_migration::Options;
+    use flotilla_proto::migration_v1::HeldGroup;
+
+    use super::*;
+
+    /// Whether a dump is given up that gets on by so many bytes in 400 s.
+    async fn is_given_up(group: Group, dump_bytes_per_second: u64, bytes_dumped: u64) -> bool {
+        let options = Some(Options { dump_bytes_per_second, ..Options::default() });
+        let record = Record { state: State::Dump.into(), options, ..Record::default() };
+        let groups = vec![HeldGroup { bytes: 2_000_000_000, ..HeldGroup::default() }];
+        let (stalls, work) = (Stalls::default(), WorkResponse { groups, ..WorkResponse::default() });
+        assert_eq!(stalls.look(&record, &group, &work), None);
+        tokio::time::advance(Duration::from_secs(400)).await;
+        stalls.look(&record, &group, &WorkResponse { bytes_dumped, ..work }).is_some()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dump_that_stands_still_without_a_reason_is_given_up() {
+        let group = |planned_all, dumped| Group { planned_all, planned: 2, dumped, ..Group::default() };
+        assert!(is_given_up(group(true, 1), 0, 0).await);
+        assert!(!is_given_up(group(true, 1), 0, 1).await, "it gets on");
+        assert!(!is_given_up(group(true, 2), 0, 0).await, "it is done");
+        assert!(!is_given_up(group(false, 0), 0, 0).await, "it has much to plan");
+        assert!(!is_given_up(group(true, 1), 10_000, 0).await, "it may be resting");
+    }
+}
