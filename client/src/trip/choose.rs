@@ -14,6 +14,13 @@ use crate::failure::FailureKind;
 const ATTEMPT_MAX: Duration = Duration::from_secs(8);
 /// How long finding out about a shard's earlier owner may take.
 const WALK: Duration = Duration::from_secs(1);
+/// A write is not tried again with less time left than this, or than a tenth of all it had.
+const LAST_CHANCE: Duration = Duration::from_millis(50);
+
+/// A write's pause when so much is `left` of its `whole` time. An attempt that the deadline cuts off would make "not done" an "unknown".
+fn write_pause(pause: Duration, left: Duration, whole: Duration) -> Duration {
+    if pause + LAST_CHANCE.min(whole / 10) < left { pause } else { left }
+}
 
 impl Trip<'_> {
     /// Sleeps as long as the last verdict asked for, and says what time it is; none: out of time.
@@ -21,7 +28,9 @@ impl Trip<'_> {
         let pause = std::mem::take(&mut self.pause);
         let stopping = self.shared.env.spawner.token();
         if !pause.is_zero() {
-            let pause = pause.min(self.manner.deadline.saturating_duration_since(Instant::now()));
+            let left = self.manner.deadline.saturating_duration_since(Instant::now());
+            let whole = self.manner.deadline.saturating_duration_since(self.started);
+            let pause = if self.manner.writes { write_pause(pause, left, whole) } else { pause.min(left) };
             if std::mem::take(&mut self.until_view) {
                 let mut views = self.shared.topology.subscribe();
                 // Over at the pause's end, or when there is something new to go by.
@@ -144,5 +153,18 @@ impl Trip<'_> {
             FailureKind::WrongCluster => ClientError::WrongCluster { endpoint, said },
             _ => ClientError::NotFlotilla { endpoint, said },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_is_not_tried_again_at_the_last_moment() {
+        let ms = Duration::from_millis;
+        let pause = |pause, left, whole| write_pause(ms(pause), ms(left), ms(whole)).as_millis();
+        assert_eq!([pause(100, 151, 9000), pause(100, 149, 9000), pause(100, 70, 9000)], [100, 149, 70]);
+        assert_eq!([pause(5, 16, 100), pause(5, 14, 100)], [5, 14]);
     }
 }
