@@ -162,7 +162,7 @@ impl Farm {
             }
             let summary = self.child.run(self.first.wrapping_add(at), &self.overrides, &self.failures);
             if !summary.violations.is_empty() {
-                say(&summary);
+                say_failed(&summary);
             }
             let mut harvest = harvest.lock();
             harvest.add(summary);
@@ -228,7 +228,7 @@ impl Child {
     }
 }
 
-fn say(summary: &Summary) {
+fn say_failed(summary: &Summary) {
     let mut text = format!("FAILED {}", summary.again);
     for (by, what) in summary.violations.iter().take(4) {
         text += &format!("\n    {by}: {what}");

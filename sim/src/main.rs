@@ -68,7 +68,7 @@ struct Options {
     #[arg(long, conflicts_with = "seed", default_value = "target/sim-pages")]
     pages: PathBuf,
     /// How many seconds of real time a seed may take.
-    #[arg(long, default_value_t = 300)]
+    #[arg(long, default_value_t = 300, conflicts_with = "plants")]
     patience: u64,
     /// Write what the nodes log to standard error.
     #[arg(long, requires = "seed")]

@@ -12,6 +12,9 @@ use anyhow::Context;
 use clap::Args;
 use flotilla_types::planted::Bug;
 
+/// How many seconds of real time a seed with a bug may take. With some bugs a seed is busy for many minutes; the next one says more.
+const PLANTED_SECONDS: u64 = 60;
+
 /// Asks for planted bugs.
 #[derive(Args, Clone, Debug)]
 pub struct PlantArguments {
@@ -151,8 +154,7 @@ fn complaints(seed: u64, bug: Bug, planted: bool) -> anyhow::Result<BTreeSet<Str
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--seed", &seed.to_string()]).args(occasion(bug).split_whitespace());
     if planted {
-        // With some bugs a seed is busy for many minutes; the next one says more.
-        command.args(["--plant", bug.name(), "--patience", "60"]);
+        command.args(["--plant", bug.name(), "--patience", &PLANTED_SECONDS.to_string()]);
     }
     let output = command.output().context("start a seed")?;
     let text = String::from_utf8_lossy(&output.stdout);

@@ -104,6 +104,16 @@ fn seeds_leave_pages() {
     assert!(pages.join("run.html").exists());
 }
 
+/// As in `flotilla-sim | head`.
+#[test]
+fn a_reader_that_went_away_ends_it_quietly_and_not_as_a_success() {
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    let output = Command::new(child().program).args(["--seeds", "1"]).stdout(writer).output();
+    let output = output.expect("flotilla-sim runs");
+    assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr)), (Some(2), "".into()));
+}
+
 /// Each commit has seeds of its own, which nobody has run before it; a second run of the same commit runs the same, so that a
 /// failure can be looked at. `make sim` runs seeds of the day.
 fn first_seed() -> u64 {

@@ -31,8 +31,8 @@ impl Pace {
         self.eased.send_replace(None);
     }
 
-    /// Waits until a worker whose last operation `began` then may begin the next: for `think` at least, and as long as the rate asks, also
-    /// if that changes meanwhile.
+    /// Waits until a worker whose last operation `began` then may begin the next: for `think` at least, and as long as the rate of that
+    /// moment asks, or until the load resumes.
     pub async fn wait(&self, began: Instant, think: Duration) {
         let mut eased = self.eased.subscribe();
         loop {

@@ -257,5 +257,10 @@ pub async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut()
 // What is looked at here does not depend on the disk's promises, unless its time is to be measured.
 fn settings() -> Settings {
     let unsafe_no_fsync = std::env::var_os("FLOTILLA_TEST_FSYNC").is_none();
-    Settings { block_cache_bytes: 8 << 20, unsafe_no_fsync, ..Settings::default() }
+    Settings {
+        block_cache_bytes: 8 << 20,
+        unsafe_no_fsync,
+        balance_leaders_after_ms: 0,
+        ..Settings::default()
+    }
 }

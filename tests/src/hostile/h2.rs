@@ -119,6 +119,12 @@ impl Raw {
         self.say(&bytes).await
     }
 
+    /// The same as [`Raw::drain`] where something must come: a busy node has ten seconds for its first byte. Gives how many came.
+    pub async fn answer(&mut self, quiet: Duration) -> usize {
+        drop(timeout(Duration::from_secs(10), self.0.peek(&mut [0])).await);
+        self.drain(quiet).await.0
+    }
+
     /// Reads and forgets until nothing comes for so long, or the other side hangs up. Gives how many bytes came and
     /// whether it hung up.
     pub async fn drain(&mut self, quiet: Duration) -> (usize, bool) {

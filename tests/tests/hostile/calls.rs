@@ -96,7 +96,7 @@ async fn unknown_methods(at: &str) {
     for (path, stream) in paths.iter().zip((1..).step_by(2)) {
         raw.send(stream, &h2::call(path, &[]), &h2::honest(b""), true).await;
     }
-    let (heard, _) = raw.drain(QUIET).await;
+    let heard = raw.answer(QUIET).await;
     assert!(heard > 0, "unknown methods get an answer");
 }
 
@@ -152,7 +152,7 @@ async fn made_up_loads(at: &str) {
             let report = ReportLoadsRequest { gid, incarnation: 1, shards: shards.clone() };
             raw.send(stream, &headers, &h2::honest(&report.to_bytes()), true).await;
         }
-        let (heard, _) = raw.drain(QUIET).await;
+        let heard = raw.answer(QUIET).await;
         assert!(heard > 0, "nobody got an answer");
     }
 }
@@ -173,5 +173,5 @@ async fn mutated(at: &str, valid: &Valid, seed: u64) -> usize {
         body.extend(h2::honest(&wild::mutated(&valid.body, &mut rng)));
         raw.send(stream, &headers, &body, rng.random_range(0..4) > 0).await;
     }
-    raw.drain(QUIET).await.0
+    raw.answer(QUIET).await
 }

@@ -62,7 +62,9 @@ async fn a_cancellation_undoes_everything() {
     stage.start("move", SLOW).await;
     stage.until("frozen", |status| status["state"] == "dump").await;
     stage.cluster.flotilla(&["ctl", "move", "0", "2"]).await.expect(0, &["committed"]);
-    assert_ne!(stage.status().await["state"], "dump", "the move did not wait for the thaw");
+    // The thaw comes while the state is still `dump`.
+    let status = stage.status().await;
+    assert!(status["freeze"]["read_only_ms"].is_u64(), "the move did not wait for the thaw: {status}");
     assert_eq!(stage.over().await["state"], "done");
     stage.verify("move").await;
 }

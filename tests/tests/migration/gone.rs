@@ -9,9 +9,8 @@ use crate::seaweed::{ACCESS_KEY, SECRET_KEY};
 use crate::stage::{PATIENCE, Stage, Store};
 
 async fn stage(store: Store, variables: &[(&str, &str)]) -> Stage {
-    let cluster = Cluster::builder().shards(4).http().variables(variables).start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1, 2, 3])]).await;
-    let stage = Stage { store, cluster };
+    let cluster = Cluster::builder().shards(4).http().variables(variables);
+    let stage = Stage::of(store, cluster, &[(1, &[1, 2, 3])]).await;
     stage.fill(4000).await;
     stage
 }

@@ -36,9 +36,9 @@ async fn watch(client: Client, key: &str, until: impl Fn(&[&str]) -> bool) -> Ve
         let word = match client.get(key.to_owned()).await {
             Ok(None) => "absent",
             Ok(Some(_)) => "there",
-            Err(ClientError::Timeout { .. }) => "refused",
+            Err(ClientError::Timeout { last, .. }) if last.contains("being restored") => "refused",
             // A node was killed, or all are busy: that says nothing of the key.
-            Err(ClientError::Unreachable { .. }) => continue,
+            Err(ClientError::Timeout { .. } | ClientError::Unreachable { .. }) => continue,
             Err(error) => panic!("{error}"),
         };
         if seen.last() != Some(&word) {
@@ -60,7 +60,7 @@ async fn three_groups_come_back_as_five() {
     let refused = AtomicBool::new(false);
     let stage = Stage::empty(store, 11, FIVE).await;
     let over = AtomicBool::new(false);
-    let client = stage.cluster.client_with(Duration::from_millis(300)).await;
+    let client = stage.cluster.client().await.with_timeout(Duration::from_millis(300));
     let seeing = watch(client, "key7", |seen| {
         refused.store(seen.contains(&"refused"), Ordering::Relaxed);
         over.load(Ordering::Relaxed)

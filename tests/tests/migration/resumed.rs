@@ -33,9 +33,8 @@ async fn resumed(way: fn(Store) -> Store) {
     let proxy = Proxy::start(store.address(), Weather::default()).await;
     store.write_keys("keys", SECRET_KEY, &proxy.address());
     // One shard, one file, five parts.
-    let cluster = Cluster::builder().shards(1).tiny_tables().http().start().await;
-    cluster.join(&cluster.client().await, &[(1, &[1, 2, 3])]).await;
-    let stage = Stage { store: way(store), cluster };
+    let cluster = Cluster::builder().shards(1).tiny_tables().http();
+    let stage = Stage::of(way(store), cluster, &[(1, &[1, 2, 3])]).await;
     stage.fill(24_000).await;
     let one_at_a_time = ["--multipart-bytes=1000000", "--part-bytes=5242880", "--parallel-parts=1"];
     let slow = ["--codec=none", "--upload-bytes-per-second=4000000"];

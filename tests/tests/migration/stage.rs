@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use flotilla_tests::cluster::binary::Run;
-use flotilla_tests::cluster::{Cluster, Groups};
+use flotilla_tests::cluster::{Builder, Cluster, Groups};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
@@ -178,7 +178,12 @@ impl Stage {
 
     /// These groups, and nothing in them.
     pub async fn empty(store: Store, shards: u32, groups: Groups<'_>) -> Self {
-        let cluster = Cluster::builder().shards(shards).tiny_tables().start().await;
+        Self::of(store, Cluster::builder().shards(shards).tiny_tables(), groups).await
+    }
+
+    /// The same of any cluster.
+    pub async fn of(store: Store, cluster: Builder, groups: Groups<'_>) -> Self {
+        let cluster = cluster.start().await;
         let client = cluster.client().await;
         cluster.join(&client, groups).await;
         Self { store, cluster }

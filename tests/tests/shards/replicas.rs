@@ -14,7 +14,9 @@ async fn b19_groups_of_one_and_of_five() {
     let data = rows("row-", 300, 50);
     put_all(&client, &data).await;
     cluster.join(&client, &[(5, ALL)]).await;
-    assert_eq!(cluster.view().await.replicas(5).count(), 5);
+    // Three of them are enough to settle.
+    let five = |view: &View| (view.replicas(5).count() == 5).then_some(()).ok_or_else(|| "fewer".to_owned());
+    cluster.wait_view("group 5 has five replicas", five).await;
     get_all(&client, &data).await;
     let appenders = Appenders::start(&cluster, 4).await;
     appenders.more(20).await;
