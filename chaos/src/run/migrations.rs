@@ -36,6 +36,8 @@ const CALLED_OFF: std::ops::Range<Duration> = Duration::ZERO..Duration::from_sec
 const UNDER_WAY_MAX: Duration = Duration::from_secs(30);
 /// How long a command may take. Faults hold it up.
 const COMMAND_MAX: Duration = Duration::from_secs(20);
+/// How long a migration under faults waits for moves to end. The last one has more: some runs slow them down to half a minute and more.
+const DRAIN_MAX: Duration = Duration::from_secs(10);
 const LOOK: Duration = Duration::from_millis(300);
 
 /// An object store that migrations go to.
@@ -126,7 +128,7 @@ impl Migrations {
     pub async fn finish(self, patience: Duration) -> (BTreeMap<String, u64>, Vec<Dump>) {
         self.stop.cancel();
         let mut ended = self.task.await.unwrap_or_default();
-        match timeout(patience, self.hand.last()).await {
+        match timeout(patience, self.hand.last(patience)).await {
             Ok(Ok(())) => *ended.entry("done".to_owned()).or_default() += 1,
             Ok(Err(error)) => self.hand.recorder.violation("I11", &format!("the last migration: {error:#}")),
             Err(_) => {
@@ -149,7 +151,7 @@ async fn always(hand: Arc<Hand>, mut dice: Dice, stop: CancellationToken) -> BTr
         let until = ["pinned", "dumped", "uploaded", "done"];
         let until = dice.pick(&until).copied().unwrap_or("dumped");
         // Refused or not heard of: what there is, is waited for all the same.
-        drop(hand.begin(&number.to_string(), until).await);
+        drop(hand.begin(&number.to_string(), until, DRAIN_MAX).await);
         let patience = if dice.per_mille(400) { dice.duration(CALLED_OFF) } else { UNDER_WAY_MAX };
         let state = tokio::select! {
             () = stop.cancelled() => break,
@@ -167,11 +169,12 @@ impl Hand {
         timeout(COMMAND_MAX, run(&line)).await.context("no answer in time")?
     }
 
-    async fn begin(&self, name: &str, freeze_until: &str) -> Result<()> {
+    async fn begin(&self, name: &str, freeze_until: &str, drain: Duration) -> Result<()> {
         let (url, file) = (format!("{}/{name}", self.url), self.credentials.display().to_string());
         let until = format!("--freeze-until={freeze_until}");
         let words = ["start", &url, "--credentials-file", &file, "--skip-preflight", &until];
-        let more = ["--file-bytes=1048576", "--freeze-timeout-ms=3000", "--drain-timeout-ms=10000"];
+        let drain = format!("--drain-timeout-ms={}", drain.as_millis());
+        let more = ["--file-bytes=1048576", "--freeze-timeout-ms=3000", &drain];
         let asked_ns = self.recorder.stopwatch.now_ns();
         self.asked.lock().push(Asked { url: url.clone(), asked_ns, done_ns: None });
         let begun = self.command(&[&words[..], &more[..]].concat()).await;
@@ -234,14 +237,14 @@ impl Hand {
     }
 
     /// Everything is healed: what is under way is called off and tidied up, one more is done, and it is whole.
-    async fn last(&self) -> Result<()> {
+    async fn last(&self, patience: Duration) -> Result<()> {
         while let Ok((state, false)) = self.state().await {
             if !["done", "error", "cancelled"].contains(&state.as_str()) {
                 self.command(&["cancel", "--all"]).await?;
             }
             sleep(LOOK).await;
         }
-        self.begin("last", "dumped").await?;
+        self.begin("last", "dumped", patience).await?;
         let state = loop {
             match self.state().await? {
                 (state, true) => break state,
