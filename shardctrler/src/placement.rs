@@ -71,7 +71,10 @@ pub fn plan(directory: &Directory, health: &BTreeMap<u64, Health>, changes_max: 
     }
     let mut room = changes_max.saturating_sub(running.len());
     let mut groups: Vec<_> = view.groups().filter(|group| group.change.is_none()).collect();
-    groups.sort_by_key(|group| (view.slack(group), group.gid));
+    // Lost replicas first: whoever asks may hold the other changes back, and they have taken the room.
+    let has_lost =
+        |group: &GroupRecord| group.replicas.iter().any(|replica| view.health(replica.node) == Health::Lost);
+    groups.sort_by_key(|group| (!has_lost(group), view.slack(group), group.gid));
     let mut waiting = None;
     for group in groups {
         match view.change(group, &hosted) {

@@ -384,6 +384,25 @@ fn a_change_that_waits_for_a_lost_node_gets_another_or_says_so() {
 }
 
 #[test]
+fn a_lost_replica_goes_before_a_drained_one() {
+    let group = |gid, nodes: &[u64]| GroupRecord {
+        gid,
+        replicas: nodes.iter().copied().map(on).collect(),
+        initialised: true,
+        ..GroupRecord::default()
+    };
+    let nodes = (1..=7).map(|at| NodeRecord { drained: at == 1, ..node(at) }).collect();
+    let directory = Directory {
+        nodes,
+        groups: vec![group(1, &[1, 2, 3]), group(2, &[2, 3, 4, 5, 6])],
+        ..Directory::default()
+    };
+    let health = (1..=7).map(|node| (node, if node == 6 { Health::Lost } else { Health::Alive })).collect();
+    let changes = plan(&directory, &health, 1).changes;
+    assert_eq!(changes.iter().map(|change| (change.gid, change.remove)).collect::<Vec<_>>(), [(2, 6)]);
+}
+
+#[test]
 fn groups_that_lost_their_majority_hold_up_nobody() {
     let replicas = [1, 2, 4].map(on).into();
     let healthy = GroupRecord { gid: 3, replicas, initialised: true, ..GroupRecord::default() };

@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 use super::nodes::ALONE_TIMES;
 
-/// To plan, a node reads its large shards, at least so fast, and nothing shows it.
+/// To plan, a node reads its large shards, at least so fast, and nothing shows it. Its other groups may have to wait for that.
 const PLAN_BYTES_PER_SECOND: u64 = 10_000_000;
 
-/// How far the dump of a group is: its assignment, files planned, files made, and all bytes that its node has dumped.
-type Mark = (u32, u32, u32, u64);
+/// How far the dump of a group is: its assignment and files made; and of its node, groups to plan and all bytes dumped.
+type Mark = (u32, u32, usize, u64);
 
 /// Since when the dump of each group has stood where it is; cheap to clone.
 #[derive(Clone, Default)]
@@ -31,13 +31,14 @@ impl Stalls {
             stalls.remove(&gid);
             return None;
         }
-        let now = ((group.assignment, group.planned, group.dumped, work.bytes_dumped), Instant::now());
+        let to_plan = record.groups.iter().filter(|other| other.node == node && !other.planned_all).count();
+        let now = ((group.assignment, group.dumped, to_plan, work.bytes_dumped), Instant::now());
         let seen = stalls.entry(gid).or_insert(now);
         if seen.0 != now.0 {
             *seen = now;
         }
         let stood = seen.1.elapsed();
-        (stood > patience(record, group, work)).then(|| {
+        (stood > patience(record, to_plan > 0, work)).then(|| {
             format!(
                 "node {node} answers, but has dumped nothing of group {gid} for {} s: see its log, its disk, and whether it reaches the \
                  controller, then retry; a longer --node-timeout-ms gives it more",
@@ -47,10 +48,10 @@ impl Stalls {
     }
 }
 
-fn patience(record: &Record, group: &Group, work: &WorkResponse) -> Duration {
+fn patience(record: &Record, plans: bool, work: &WorkResponse) -> Duration {
     let options = record.options.clone().unwrap_or_default().filled();
     let held = work.groups.iter().fold(0, |sum, held| held.bytes.saturating_add(sum));
-    let planning = if group.planned_all { 0 } else { held / PLAN_BYTES_PER_SECOND };
+    let planning = if plans { held / PLAN_BYTES_PER_SECOND } else { 0 };
     // Under a limit, one large row is followed by a long rest.
     let resting = (VALUE_BYTES_MAX as u64).checked_div(options.dump_bytes_per_second).unwrap_or(0);
     Duration::from_millis(options.node_timeout_ms.saturating_mul(ALONE_TIMES))
@@ -64,24 +65,26 @@ mod tests {
 
     use super::*;
 
-    /// Whether a dump is given up that gets on by so many bytes in 400 s.
-    async fn is_given_up(group: Group, dump_bytes_per_second: u64, bytes_dumped: u64) -> bool {
+    /// Whether the dump of the first of a node's groups is given up, if the node gets on by so many bytes in 400 s.
+    async fn is_given_up(groups: &[Group], dump_bytes_per_second: u64, bytes_dumped: u64) -> bool {
         let options = Some(Options { dump_bytes_per_second, ..Options::default() });
-        let record = Record { state: State::Dump.into(), options, ..Record::default() };
-        let groups = vec![HeldGroup { bytes: 2_000_000_000, ..HeldGroup::default() }];
-        let (stalls, work) = (Stalls::default(), WorkResponse { groups, ..WorkResponse::default() });
-        assert_eq!(stalls.look(&record, &group, &work), None);
+        let record =
+            Record { state: State::Dump.into(), options, groups: groups.to_vec(), ..Record::default() };
+        let held = vec![HeldGroup { bytes: 2_000_000_000, ..HeldGroup::default() }];
+        let (stalls, work) = (Stalls::default(), WorkResponse { groups: held, ..WorkResponse::default() });
+        assert_eq!(stalls.look(&record, &groups[0], &work), None);
         tokio::time::advance(Duration::from_secs(400)).await;
-        stalls.look(&record, &group, &WorkResponse { bytes_dumped, ..work }).is_some()
+        stalls.look(&record, &groups[0], &WorkResponse { bytes_dumped, ..work }).is_some()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_dump_that_stands_still_without_a_reason_is_given_up() {
         let group = |planned_all, dumped| Group { planned_all, planned: 2, dumped, ..Group::default() };
-        assert!(is_given_up(group(true, 1), 0, 0).await);
-        assert!(!is_given_up(group(true, 1), 0, 1).await, "it gets on");
-        assert!(!is_given_up(group(true, 2), 0, 0).await, "it is done");
-        assert!(!is_given_up(group(false, 0), 0, 0).await, "it has much to plan");
-        assert!(!is_given_up(group(true, 1), 10_000, 0).await, "it may be resting");
+        assert!(is_given_up(&[group(true, 1)], 0, 0).await);
+        assert!(!is_given_up(&[group(true, 1)], 0, 1).await, "it gets on");
+        assert!(!is_given_up(&[group(true, 2)], 0, 0).await, "it is done");
+        assert!(!is_given_up(&[group(false, 0)], 0, 0).await, "it has much to plan");
+        assert!(!is_given_up(&[group(true, 1), group(false, 0)], 0, 0).await, "another group has");
+        assert!(!is_given_up(&[group(true, 1)], 10_000, 0).await, "it may be resting");
     }
 }
