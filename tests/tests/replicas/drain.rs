@@ -60,7 +60,7 @@ async fn keep_busy(cluster: &Cluster, client: &Client, busy: &[u64], each: usize
 
 /// Waits until nothing is left to spread: even counts alone are not that, while one node leads two busy groups.
 async fn wait_spread(cluster: &Cluster, busy: &[u64]) -> View {
-    eventually("every node leads two of six, and at most one busy one", Duration::from_secs(60), async || {
+    eventually("every node leads two of six, and at most one busy one", Duration::from_secs(30), async || {
         let view = cluster.view().await;
         let (all, of_busy) = (leads(&view, &GIDS, NODES), leads(&view, busy, NODES));
         if all == [2, 2, 2] && of_busy.iter().all(|count| *count <= 1) {
