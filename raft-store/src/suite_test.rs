@@ -10,6 +10,7 @@ use openraft::storage::RaftStateMachine;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{RaftLogReader, StorageError};
 use tempfile::TempDir;
+use tokio_util::sync::CancellationToken;
 
 use crate::convert::vote_from;
 use crate::data::dir::ReplicaDir;
@@ -100,7 +101,7 @@ async fn a_received_snapshot_is_checked_before_it_is_kept() {
     let (_store, _log, mut machine) = Builder { tail_bytes_max: 0 }.build().await.expect("build");
     machine.apply(stream::iter([Ok((entry(0), None))])).await.expect("apply");
     let snapshot = machine.0.build_snapshot().expect("a snapshot");
-    machine.0.verify_snapshot(&snapshot).expect("sound");
+    machine.0.verify_snapshot(&snapshot, &CancellationToken::new()).expect("sound");
     let copy = |name: &str, meta| {
         let path = machine.0.dir.path().join(name);
         crate::data::dir::copy_database(&crate::files::SystemFiles, snapshot.path(), &path).expect("copy");
@@ -108,8 +109,8 @@ async fn a_received_snapshot_is_checked_before_it_is_kept() {
     };
     let other =
         copy("tmp-other", SnapshotMeta { last_log_id: Some(entry(1).log_id), ..snapshot.meta.clone() });
-    assert!(machine.0.verify_snapshot(&other).is_err(), "another moment");
+    assert!(machine.0.verify_snapshot(&other, &CancellationToken::new()).is_err(), "another moment");
     let rotten = copy("tmp-rotten", snapshot.meta.clone());
     std::fs::remove_file(rotten.path().join("CURRENT")).expect("remove");
-    assert!(machine.0.verify_snapshot(&rotten).is_err(), "incomplete");
+    assert!(machine.0.verify_snapshot(&rotten, &CancellationToken::new()).is_err(), "incomplete");
 }

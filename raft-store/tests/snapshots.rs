@@ -3,8 +3,8 @@
 mod common;
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
 
 use common::machine::{APPEND, Answer, BURY, PUT, Query, command, noise};
 use common::{Cluster, Node, PATIENCE, crash_image, eventually, single};
@@ -45,6 +45,102 @@ async fn a_follower_that_lags_behind_the_log_gets_a_snapshot() {
     cluster.caught_up(lagging, cluster.leader().await.n).await;
     let node = &cluster.nodes[&lagging];
     assert_eq!(node.group.read_local(Query::Count("big")), Ok(Answer::Count(60)));
+    cluster.stop().await;
+}
+
+/// Three voters with two megabytes that do not shrink, all of it in their snapshots; and a fourth node that is no member yet.
+async fn filled_and_a_stranger(limits: GroupLimits) -> Cluster {
+    let mut cluster = Cluster::start(3, limits).await;
+    for n in 0..20 {
+        cluster.propose(command(PUT, &format!("big-{n}"), noise(n, 100_000))).await;
+    }
+    write_rows(&cluster, "small", 10, 10).await;
+    for n in 1..=3 {
+        cluster.caught_up(n, cluster.leader().await.n).await;
+        cluster.nodes[&n].group.snapshot_now().await.expect("a snapshot");
+        eventually("the log is purged", || cluster.nodes[&n].group.status().purged > Some(0)).await;
+    }
+    cluster.start_node(4).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_member_catches_up_while_clients_write() {
+    let cluster = filled_and_a_stranger(tiny()).await;
+    // Two seconds for each, in which the leader builds many more.
+    cluster.nodes.values().for_each(|node| node.store.throttle_snapshots(1 << 20));
+    let (leader, new) = (cluster.leader().await, &cluster.nodes[&4]);
+    leader.group.add_learner(MemberId(4), new.peer()).await.expect("a learner");
+    let began = std::time::Instant::now();
+    while new.group.machine().applied() + 10 < leader.group.machine().applied() {
+        assert!(began.elapsed() < PATIENCE, "it never catches up: {:?}", new.group.status());
+        cluster.propose(command(PUT, "again", "x")).await;
+    }
+    eventually("the log is short again", || {
+        let status = leader.group.status();
+        status.purged.map(|purged| purged + 50) > status.last_log
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_group_keeps_its_log_for_a_member_that_is_away_for_a_moment() {
+    let limits = GroupLimits { snapshot_log_bytes: 100_000, ..tiny() };
+    let mut cluster = Cluster::start(3, limits).await;
+    for n in 0..40 {
+        cluster.propose(command(PUT, &format!("big-{n}"), noise(n, 100_000))).await;
+    }
+    write_rows(&cluster, "before", 30, 10).await;
+    let leader = cluster.leader().await.n;
+    let away = leader % 3 + 1;
+    cluster.caught_up(away, leader).await;
+    let had = cluster.nodes[&away].group.status().last_log;
+    cluster.kill(away).await;
+    write_rows(&cluster, "meanwhile", 100, 10).await;
+    let group = cluster.nodes[&leader].group.clone();
+    group.snapshot_now().await.expect("a snapshot");
+    assert!(group.status().purged <= had, "{:?}", group.status());
+    cluster.start_node(away).await;
+    cluster.caught_up(away, leader).await;
+    eventually("the log goes without another write", || group.status().purged > had.map(|had| had + 70))
+        .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_is_not_kept_without_end_for_a_slow_snapshot() {
+    let cluster = filled_and_a_stranger(GroupLimits { snapshot_log_bytes: 100_000, ..tiny() }).await;
+    cluster.nodes.values().for_each(|node| node.store.throttle_snapshots(1));
+    let leader = cluster.leader().await;
+    leader.group.add_learner(MemberId(4), cluster.nodes[&4].peer()).await.expect("a learner");
+    eventually("a snapshot is on its way", || leader.group.fills()).await;
+    let sent = leader.group.status().snapshot;
+    for _ in 0..150 {
+        cluster.propose(command(PUT, "again", vec![b'v'; 100_000])).await;
+    }
+    eventually("the log is purged", || leader.group.status().purged > sent).await;
+    assert_eq!(cluster.nodes[&4].group.machine().applied(), 0, "it was not waited for");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_snapshot_has_rotted_lets_another_one_send() {
+    let cluster = filled_and_a_stranger(tiny()).await;
+    let (rotten, new) = (cluster.leader().await, &cluster.nodes[&4]);
+    let dir = cluster.dir(rotten.n).join("data").join(common::replica(rotten.n).to_string());
+    let inside =
+        |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let large = |file: &PathBuf| file.metadata().is_ok_and(|file| file.len() > 500_000);
+    let tables =
+        inside(&dir).filter(|dir| dir.to_string_lossy().contains("/snapshot-")).flat_map(|dir| inside(&dir));
+    let table = tables.filter(|file| file.extension() == Some("sst".as_ref())).find(large).expect("a table");
+    let file = std::fs::File::options().write(true).open(table).expect("opens");
+    file.write_all_at(&[0; 64], 250_000).expect("writes");
+    rotten.group.add_learner(MemberId(4), new.peer()).await.expect("a learner");
+    cluster.caught_up(4, rotten.n).await;
+    assert_eq!(new.group.read_local(Query::Count("big")), Ok(Answer::Count(20)));
+    assert!(!rotten.group.is_leader());
     cluster.stop().await;
 }
 

@@ -60,5 +60,6 @@ fn of_group<M: Machine>(id: ReplicaId, group: &Group<M>) -> beat::Group {
         leads,
         term: group.watch().borrow().term,
         lags: lags.collect(),
+        fills: group.fills(),
     }
 }

@@ -139,7 +139,7 @@ impl Beats {
     }
 
     /// Whether the replica of a group on a node could lead it at once: its leader hears it, it is hardly behind, and it has not just
-    /// failed to.
+    /// failed to. None could while the leader brings a member up to date: that would begin anew.
     pub fn is_fit(&self, group: &GroupRecord, node: u64) -> bool {
         let heard = self.0.lock();
         let member = group.replicas.iter().find(|replica| replica.node == node).map(|replica| replica.member);
@@ -148,7 +148,7 @@ impl Beats {
         };
         let close = leader.lags.get(&member).is_some_and(|lag| *lag <= LEADER_LAG_MAX);
         let rests = heard.failed.get(&(group.gid, node)).is_some_and(|at| at.elapsed() <= REST);
-        close && !rests && heard.present(node).is_some_and(|beat| !beat.stopping)
+        close && !rests && !leader.fills && heard.present(node).is_some_and(|beat| !beat.stopping)
     }
 
     /// A group's replica on a node was asked to lead and does.
@@ -257,6 +257,20 @@ mod tests {
         beats.note(Beat { node: 1, ..Beat::default() });
         assert_eq!(beats.held(1..=1), BTreeSet::new());
         assert_eq!(beats.held(1..=2), [0].into(), "node 2 is silent");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_stays_while_it_fills_a_member() {
+        let beats = Beats::default();
+        let replicas = vec![Replica { node: 2, member: 12, ..Replica::default() }];
+        let group = GroupRecord { gid: 7, replicas, ..GroupRecord::default() };
+        beats.note(Beat { node: 2, ..Beat::default() });
+        for fills in [false, true] {
+            let own =
+                beat::Group { gid: 7, leads: true, lags: [(12, 0)].into(), fills, ..beat::Group::default() };
+            beats.note(Beat { node: 1, groups: vec![own], ..Beat::default() });
+            assert_eq!(beats.is_fit(&group, 2), !fills);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -115,6 +115,8 @@ impl ReplicaDir {
         let current =
             read_current(files, &path).map_err(|error| StoreError::stored(path.display(), error))?;
         let dir = Self { path: path.clone(), disk: disk.clone(), current: current.unwrap_or(0).into() };
+        // A process that died before it could sync `CURRENT` leaves one that a power cut takes back, and the old database goes on its word.
+        files.sync_dir(&path).map_err(failed("sync"))?;
         dir.remove_rubbish().map_err(failed("clean"))?;
         let db = match current {
             Some(number) if !files.is_dir(&dir.db_path(number)) => {

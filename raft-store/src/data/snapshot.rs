@@ -9,6 +9,7 @@ use flotilla_proto::faults::mark;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::planted::{self, Bug};
 use flotilla_types::{EngineError, Machine};
+use tokio_util::sync::CancellationToken;
 
 use super::dir::{DirGuard, ReplicaDir, TEMPORARY, copy_database, remove};
 use super::view::{Applied, MachineRows, Replica};
@@ -192,7 +193,13 @@ impl<M: Machine> Replica<M> {
 
     /// Whether a received snapshot holds what it says and the machine can be opened from it. To be asked before it is
     /// installed: an installed one that cannot be opened would stop the replica at every start.
-    pub fn verify_snapshot(&self, snapshot: &StoredSnapshot) -> Result<(), EngineError> {
+    ///
+    /// Every row is read, unless `stop` comes first: the checksums of chunks are of what the sender's disk gave, rotten or not.
+    pub fn verify_snapshot(
+        &self,
+        snapshot: &StoredSnapshot,
+        stop: &CancellationToken,
+    ) -> Result<(), EngineError> {
         let engine = self.dir.disk().open_data_read_only(snapshot.path())?;
         let rows = MachineRows(engine.snapshot());
         let applied = Applied::read(&*rows.0)?;
@@ -202,7 +209,11 @@ impl<M: Machine> Replica<M> {
             let text = format!("the snapshot says {} and holds {:?}", snapshot.meta, applied.last);
             return Err(EngineError::corrupt(text));
         }
-        M::open(&self.options, &rows).map(drop)
+        M::open(&self.options, &rows)?;
+        rows.0.scan(b"", b"").try_for_each(|row| match stop.is_cancelled() {
+            true => Err(EngineError::new("read a snapshot", "the replica stops".to_owned())),
+            false => row.map(drop),
+        })
     }
 
     /// The snapshot under its final name in this replica's directory.

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use flotilla_types::{Machine, MemberId};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::VoteRequest;
 use openraft::{ChangeMembers, Raft, ServerState};
 use tokio::time::sleep_until;
@@ -64,19 +63,21 @@ async fn finish<M: Machine>(raft: &Raft<C, StateMachine<M>>, links: &Links) {
     }
 }
 
-/// The last entry of a member that follows the leader of `vote`. None: it does not, or it does not answer.
-pub(crate) async fn last_log(
-    links: &Links,
-    member: MemberId,
-    peer: &Peer,
-    vote: Vote,
-) -> Option<Option<LogId>> {
+/// How far a member is.
+pub(crate) struct Standing {
+    /// Its last entry.
+    pub last: Option<LogId>,
+    /// How many it has yet to apply.
+    pub unapplied: u64,
+}
+
+/// Of a member that follows the leader of `vote`. None: it does not, or it does not answer.
+pub(crate) async fn standing(links: &Links, member: MemberId, peer: &Peer, vote: Vote) -> Option<Standing> {
     // A vote that nobody asks for yet: given or not, it changes nothing there, and the answer names the last entry.
     let question = VoteRequest::new(Vote::new(vote.leader_id.term, links.own.member), None);
-    let patience = Duration::from_millis(links.timings.election_ms_max);
-    let answer = links.link(member, peer, true).pre_vote(question, RPCOption::new(patience)).await.ok()?;
+    let (answer, unapplied) = links.link(member, peer, true).ask(question, true).await.ok()?;
     // As long as it follows this leader, it drops nothing that the two agreed on.
-    (answer.vote == vote).then_some(answer.last_log_id)
+    (answer.vote == vote).then_some(Standing { last: answer.last_log_id, unapplied })
 }
 
 /// Members that have less than they acknowledged, and that the others can do without: a voter only if this leader and those that have
@@ -89,7 +90,7 @@ async fn forgetful<M: Machine>(raft: &Raft<C, StateMachine<M>>, links: &Links) -
         let peer = metrics.membership_config.get_node(member)?;
         let matched = (*matched)?;
         Some(async move {
-            let last = last_log(links, *member, peer, metrics.vote).await?;
+            let last = standing(links, *member, peer, metrics.vote).await?.last;
             Some((*member, last >= Some(matched)))
         })
     });

@@ -1,5 +1,5 @@
 //! Keeping the log short: builds a snapshot when enough was appended since the last one, then purges what it made
-//! superfluous, but for a little that followers may still want.
+//! superfluous, but for a little that followers may still want, and for what [`retention`] says.
 //!
 //! A snapshot is a checkpoint, and a checkpoint flushes: the log is never purged beyond what the data database would
 //! still hold after a crash.
@@ -7,17 +7,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::faults::{Faults, site};
+use flotilla_proto::faults::site;
 use flotilla_types::planted::{self, Bug};
 use flotilla_types::{Machine, MemberId};
+use futures::future::OptionFuture;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 
+use super::members::heard;
 use super::options::GroupLimits;
 use super::progress::Progress;
+use super::retention::{self, Behind, Retention, Sizes};
 use crate::data::state_machine::StateMachine;
-use crate::log::replica::{ReplicaLog, next};
+use crate::data::view::Replica;
+use crate::log::replica::{Bounds, ReplicaLog, next};
+use crate::net::link::Links;
 use crate::raft_types::C;
 
 /// How long to wait for a snapshot before looking again.
@@ -26,12 +32,27 @@ const BUILD_PATIENCE: Duration = Duration::from_secs(60);
 const EARLY_ENTRIES: u64 = 10;
 /// In how many ways members may be ahead of each other.
 const PHASES: u64 = 4;
+/// A member that has been silent for so long is away, whatever it was sent.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// How often to look whether log that was kept for a member is still needed.
+const PURGE_AGAIN: Duration = Duration::from_secs(1);
+
+/// What came of a purge.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purge {
+    Done,
+    /// Some of it has to wait for a member that catches up.
+    Held,
+    /// The replica has stopped.
+    Stopped,
+}
 
 pub(crate) struct Keeper<M: Machine> {
     pub raft: Raft<C, StateMachine<M>>,
     pub log: Arc<ReplicaLog>,
+    pub replica: Arc<Replica<M>>,
     pub limits: GroupLimits,
-    pub faults: Faults,
+    pub links: Links,
 }
 
 impl<M: Machine> Keeper<M> {
@@ -46,22 +67,32 @@ impl<M: Machine> Keeper<M> {
         mut freed: watch::Receiver<u64>,
     ) {
         let mut ahead_bytes = self.limits.snapshot_log_bytes / PHASES * (member.get() % PHASES);
+        let mut again = None;
         loop {
             // Whether the last snapshot may hold files that the database has let go.
             let hoards = *freed.borrow_and_update() > 0;
             let applied = progress.borrow_and_update().applied;
             // Another snapshot of the same moment would be the same one: then the next entry is waited for.
             let renews = hoards && applied.map_or(0, |index| index + 1) > self.snapshot_next();
-            if renews || self.is_due(applied, ahead_bytes) {
+            let purge = if renews || self.is_due(applied, ahead_bytes) {
                 ahead_bytes = 0;
-                if !self.snapshot_and_purge().await {
-                    return;
-                }
+                Some(self.snapshot_and_purge().await)
+            } else if again.is_some_and(|at| at <= Instant::now()) {
+                Some(self.purge().await)
+            } else {
+                None
+            };
+            match purge {
+                Some(Purge::Done) => again = None,
+                Some(Purge::Held) => again = Some(Instant::now() + PURGE_AGAIN),
+                Some(Purge::Stopped) => return,
+                None => {}
             }
             let news = tokio::select! {
                 biased;
                 news = freed.changed() => news,
                 news = progress.changed() => news,
+                Some(()) = OptionFuture::from(again.map(sleep_until)) => Ok(()),
             };
             if news.is_err() {
                 return;
@@ -77,7 +108,7 @@ impl<M: Machine> Keeper<M> {
         (entries > 0 && gap && !planted::is(Bug::PurgeBeforeSnapshot))
             || entries >= self.limits.snapshot_entries.max(1)
             || (entries > 0 && self.log.appended_bytes() + ahead_bytes >= self.limits.snapshot_log_bytes)
-            || (entries >= EARLY_ENTRIES && self.faults.fires(site::EARLY_SNAPSHOT))
+            || (entries >= EARLY_ENTRIES && self.links.faults.fires(site::EARLY_SNAPSHOT))
     }
 
     /// The index after the last snapshot's.
@@ -85,12 +116,12 @@ impl<M: Machine> Keeper<M> {
         self.raft.metrics().borrow_watched().snapshot.as_ref().map_or(0, |id| id.index + 1)
     }
 
-    /// Builds a snapshot of at least what is applied now, and purges. False if the replica has stopped.
-    pub async fn snapshot_and_purge(&self) -> bool {
+    /// Builds a snapshot of at least what is applied now, and purges.
+    pub async fn snapshot_and_purge(&self) -> Purge {
         let before = self.snapshot_next();
         self.log.snapshot_done();
         if self.raft.trigger().snapshot().await.is_err() {
-            return false;
+            return Purge::Stopped;
         }
         let built = async {
             let mut metrics = self.raft.metrics();
@@ -101,21 +132,67 @@ impl<M: Machine> Keeper<M> {
         self.purge().await
     }
 
-    pub async fn purge(&self) -> bool {
+    pub async fn purge(&self) -> Purge {
         if planted::is(Bug::PurgeBeforeSnapshot)
             && let Some(applied) = self.raft.metrics().borrow_watched().last_applied
         {
             self.log.purge(applied);
         }
-        let keep_entries = self.faults.choose(site::GREEDY_PURGE, self.limits.keep_entries, 0);
+        let keep_entries = self.links.faults.choose(site::GREEDY_PURGE, self.limits.keep_entries, 0);
         let keeping = self.log.purge_keeping(keep_entries, self.limits.keep_bytes);
-        match self.snapshot_next().checked_sub(1).zip(keeping) {
-            Some((snapshot, keeping)) => {
-                let upto = snapshot.min(keeping);
-                self.raft.trigger().purge_log(upto).await.is_ok()
-            }
-            None => true,
+        let Some(upto) = self.snapshot_next().checked_sub(1).min(keeping) else { return Purge::Done };
+        let kept = self.keep_after(upto);
+        match self.raft.trigger().purge_log(kept.unwrap_or(upto)).await {
+            Ok(()) if kept.is_some() => Purge::Held,
+            Ok(()) => Purge::Done,
+            Err(_) => Purge::Stopped,
         }
+    }
+
+    /// From where the log stays for other members, although it could go up to `upto`.
+    fn keep_after(&self, upto: u64) -> Option<u64> {
+        let behind = self.behind(upto);
+        if behind.is_empty() {
+            return None;
+        }
+        let db = self.replica.view.read().db.clone();
+        let (rows, log) = (db.engine.bytes(), self.log.bytes_after(0));
+        let sizes = Sizes { rows, log, snapshot_every: self.limits.snapshot_log_bytes };
+        let Retention { keep_after, cut_off } = retention::decide(&behind, sizes);
+        if let Some(member) = cut_off {
+            let next = "it needs a snapshot: look at its disk and network, and at snapshot-bytes-per-second";
+            tracing::warn!(replica = %self.links.own, %member, log_bytes = log, next, "a member takes less than clients write");
+            self.links.laggards.cut_off(member);
+        }
+        keep_after
+    }
+
+    /// The members that could go on from an entry before `upto` that is still there, if this replica leads.
+    fn behind(&self, upto: u64) -> Vec<Behind> {
+        let Bounds { purged, vote, .. } = self.log.bounds();
+        let is_new = purged.map(|id| id.leader_id.term) < vote.map(|vote| vote.leader_id.term);
+        let purged = purged.map_or(0, |id| id.index);
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let heard = heard(&metrics, SILENCE_MAX);
+        let mut members = metrics.replication.unwrap_or_default();
+        members.remove(&self.links.own.member);
+        // One that has said nothing to a new leader may be the one before it, which has nearly everything.
+        let matched = |member| members.get(&member)?.map(|id| id.index).or(is_new.then_some(purged));
+        let snapshots = self
+            .links
+            .laggards
+            .snapshots(|member| members.contains_key(&member) && matched(member) < Some(upto));
+        let behind = members.keys().filter_map(|&member| {
+            let snapshot = snapshots.get(&member).copied().filter(|_| heard.contains(&member));
+            let has = matched(member).max(snapshot).filter(|has| (purged..upto).contains(has))?;
+            Some(Behind {
+                member,
+                has,
+                needs_bytes: self.log.bytes_after(has),
+                gets_snapshot: snapshot.is_some(),
+            })
+        });
+        behind.collect()
     }
 }
 

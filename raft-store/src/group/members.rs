@@ -7,17 +7,20 @@ use flotilla_proto::faults::mark;
 use flotilla_types::{Machine, MemberId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
-use openraft::{ChangeMembers, Instant, RaftMetrics};
+use openraft::{ChangeMembers, Instant, Raft, RaftMetrics};
 
+use super::amnesia::Standing;
 use super::progress::Role;
 use super::propose::leader;
 use super::{Group, amnesia};
+use crate::data::state_machine::StateMachine;
 use crate::error::MemberError;
 use crate::ids::Peer;
-use crate::log::replica::next;
+use crate::log::replica::{ReplicaLog, next};
+use crate::net::link::Links;
 use crate::raft_types::C;
 
-/// How many entries a voter may lack that is to lead: what is on its way arrives before it stands.
+/// How many entries a voter may lack, or have yet to apply, that is to lead: what is on its way arrives before it stands.
 pub const LEADER_LAG_MAX: u64 = 1000;
 
 /// Who belongs to a group.
@@ -108,14 +111,18 @@ impl<M: Machine> Group<M> {
         replication.iter().map(|(id, matched)| (*id, behind(matched))).collect()
     }
 
+    /// Whether this leader brings a member up to date that is far behind. Another leader would begin with a new snapshot.
+    pub fn fills(&self) -> bool {
+        let heard = self.heard(self.patience());
+        let is_far = |member, lag| lag > Some(LEADER_LAG_MAX) || self.inner.links.laggards.is_sending(member);
+        self.lag().into_iter().any(|(member, lag)| heard.contains(&member) && is_far(member, lag))
+    }
+
     /// The members that answered this leader within so long, itself included; none on a replica that does not lead.
     pub fn heard(&self, patience: Duration) -> BTreeSet<MemberId> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
-        let Some(heartbeats) = &metrics.heartbeat else { return BTreeSet::new() };
-        let others =
-            heartbeats.iter().filter(|(_, heard)| heard.is_some_and(|heard| heard.elapsed() <= patience));
-        others.map(|(member, _)| *member).chain([self.id().member]).collect()
+        heard(&metrics, patience)
     }
 
     /// How long a member may be silent before this leader counts it as away.
@@ -142,7 +149,7 @@ impl<M: Machine> Group<M> {
         if member == self.id().member {
             return Ok(true);
         }
-        if let Some(why) = self.obstacle(member).await {
+        if let Some(why) = obstacle(self.raft(), &self.inner.log, &self.inner.links, member).await {
             return Err(MemberError::Refused(format!("{member} cannot lead: {why}")));
         }
         self.raft().trigger().transfer_leader(member).await.map_err(|_| MemberError::Stopped)?;
@@ -151,32 +158,14 @@ impl<M: Machine> Group<M> {
         let taken = |now: &super::progress::Progress| {
             now.role != Role::Leader && now.leader.as_ref().is_some_and(|(id, _)| *id != self.id().member)
         };
-        let handed_over = tokio::time::timeout(patience, progress.wait_for(taken)).await.is_ok();
+        let handed_over = match tokio::time::timeout(patience, progress.wait_for(taken)).await {
+            Ok(taken) => taken.map(|_| true).map_err(|_| MemberError::Stopped)?,
+            Err(_) => false,
+        };
         if handed_over {
             self.inner.faults.seen(mark::LEADER_HANDED_OVER);
         }
         Ok(handed_over)
-    }
-
-    /// Why a member could not take over now. What it acknowledged once does not say what it has: it may be another process by now, on
-    /// an old copy of its disk.
-    async fn obstacle(&self, member: MemberId) -> Option<String> {
-        let metrics = self.raft().metrics().borrow_watched().clone();
-        let own = next(&self.inner.log.bounds().last);
-        let Some(peer) = Members::of(&metrics).voters.remove(&member) else {
-            return Some("it is not a voter".to_owned());
-        };
-        let Some(last) = amnesia::last_log(&self.inner.links, member, &peer, metrics.vote).await else {
-            return Some("it does not answer; retry when it does".to_owned());
-        };
-        let acknowledged = metrics.replication.and_then(|all| all.get(&member).copied().flatten());
-        match own.saturating_sub(next(&last)) {
-            _ if last < acknowledged => Some("it has forgotten entries that it had".to_owned()),
-            behind if behind > LEADER_LAG_MAX => {
-                Some(format!("it is {behind} entries behind; retry when it has caught up"))
-            }
-            _ => None,
-        }
     }
 
     /// Asks the voter that is least behind to lead, and waits as [`Group::transfer_leader`] does; the next one if that cannot. Whether
@@ -220,6 +209,41 @@ impl<M: Machine> Group<M> {
         let order = |id: &&MemberId| id.get().wrapping_add(self.id().gid.get()) % count;
         members.iter().filter(fit).min_by_key(|id| (behind(id), order(id))).copied()
     }
+}
+
+/// Why a member could not take over now. What it acknowledged once does not say what it has: it may be another process by now, on
+/// an old copy of its disk.
+pub(super) async fn obstacle<M: Machine>(
+    raft: &Raft<C, StateMachine<M>>,
+    log: &ReplicaLog,
+    links: &Links,
+    member: MemberId,
+) -> Option<String> {
+    let metrics = raft.metrics().borrow_watched().clone();
+    let own = next(&log.bounds().last);
+    let Some(peer) = Members::of(&metrics).voters.remove(&member) else {
+        return Some("it is not a voter".to_owned());
+    };
+    let Some(Standing { last, unapplied }) = amnesia::standing(links, member, &peer, metrics.vote).await
+    else {
+        return Some("it does not answer; retry when it does".to_owned());
+    };
+    let acknowledged = metrics.replication.and_then(|all| all.get(&member).copied().flatten());
+    match own.saturating_sub(next(&last)).saturating_add(unapplied) {
+        _ if last < acknowledged => Some("it has forgotten entries that it had".to_owned()),
+        behind if behind > LEADER_LAG_MAX => {
+            Some(format!("it is {behind} entries behind; retry when it has caught up"))
+        }
+        _ => None,
+    }
+}
+
+/// See [`Group::heard`].
+pub(super) fn heard(metrics: &RaftMetrics<C>, patience: Duration) -> BTreeSet<MemberId> {
+    let Some(heartbeats) = &metrics.heartbeat else { return BTreeSet::new() };
+    let others =
+        heartbeats.iter().filter(|(_, heard)| heard.is_some_and(|heard| heard.elapsed() <= patience));
+    others.map(|(member, _)| *member).chain([metrics.id]).collect()
 }
 
 fn member_error(error: RaftError<C, ClientWriteError<C>>) -> MemberError {

@@ -12,7 +12,7 @@
 //! * [`propose`] and [`read`]: the two ways in. [`members`]: who belongs to it.
 //! * [`keeper`]: keeps the log short. [`heartbeat`]: when a leader says that it is there. [`ticks`]: when the others look whether
 //!   it is. [`vacancy`]: what they do when its process has died. [`amnesia`]: what becomes of those that forgot something.
-//!   [`progress`]: what may be watched.
+//!   [`retention`]: the log that is kept for others. [`rot`]: a leader whose snapshot is damaged. [`progress`]: what may be watched.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,10 +47,12 @@ pub mod options;
 pub mod progress;
 mod propose;
 mod read;
+mod retention;
+mod rot;
 mod ticks;
 mod vacancy;
 
-use keeper::Keeper;
+use keeper::{Keeper, Purge};
 use members::Members;
 use options::{GroupLimits, RaftTimings};
 use progress::{Progress, Role};
@@ -306,15 +308,16 @@ impl<M: Machine> Group<M> {
         let keeper = Keeper {
             raft: self.raft().clone(),
             log: self.inner.log.clone(),
+            replica: self.inner.replica.clone(),
             limits: self.inner.limits.clone(),
-            faults: self.inner.faults.clone(),
+            links: self.inner.links.clone(),
         };
         // Raft's own numbers lag behind what was answered; the replica's do not.
         let news = *self.inner.replica.applied_next.borrow() > keeper.snapshot_next();
-        let running = if news { keeper.snapshot_and_purge().await } else { keeper.purge().await };
-        match running {
-            true => Ok(()),
-            false => Err(StoreError::Stopped { replica: self.id(), reason: self.reason() }),
+        let purge = if news { keeper.snapshot_and_purge().await } else { keeper.purge().await };
+        match purge {
+            Purge::Done | Purge::Held => Ok(()),
+            Purge::Stopped => Err(StoreError::Stopped { replica: self.id(), reason: self.reason() }),
         }
     }
 

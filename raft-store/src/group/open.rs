@@ -15,7 +15,7 @@ use super::options::{GroupOptions, RaftTimings, raft_config};
 use super::progress::{Progress, watch_raft};
 use super::propose::Proposals;
 use super::read::{Leadership, Reads};
-use super::{Group, Inner, amnesia, heartbeat, ticks, vacancy};
+use super::{Group, Inner, amnesia, heartbeat, rot, ticks, vacancy};
 use crate::blocking::blocking;
 use crate::data::apply::TOO_OLD;
 use crate::data::dir::ReplicaDir;
@@ -60,8 +60,13 @@ impl<M: Machine> Group<M> {
         let (reads, read) = Reads::new(leadership, replica.clone(), &limits, &timings, spawner.clone());
         spawner.spawn(read);
         spawner.spawn(sweep_forever(replica.clone()));
-        let keeper =
-            Keeper { raft: raft.clone(), log: log.clone(), limits: limits.clone(), faults: faults.clone() };
+        let keeper = Keeper {
+            raft: raft.clone(),
+            log: log.clone(),
+            replica: replica.clone(),
+            limits: limits.clone(),
+            links: links.clone(),
+        };
         spawner.spawn(keeper.run(id.member, progress.clone(), replica.freed.subscribe()));
         let handler = Arc::new(GroupHandler {
             raft: raft.clone(),
@@ -121,6 +126,7 @@ fn links_of(
         clocks: Arc::default(),
         followers: Arc::default(),
         voters: Arc::new(Voters::new(log)),
+        laggards: Arc::default(),
         faults: env.faults.clone(),
     }
 }
@@ -134,6 +140,13 @@ fn look_after_others<M: Machine>(
 ) {
     let raft = &handler.raft;
     spawner.spawn(amnesia::watch(raft.clone(), links.clone()));
+    spawner.spawn(rot::watch(
+        raft.clone(),
+        handler.replica.clone(),
+        log.clone(),
+        links.clone(),
+        handler.stop.clone(),
+    ));
     spawner.spawn(heartbeat::send(raft.clone(), links.clone()));
     spawner.spawn(ticks::keep(raft.clone(), handler.heard.clone(), links.clone()));
     spawner.spawn(vacancy::fill(
@@ -232,7 +245,7 @@ async fn open_storage<M: Machine>(
             format!("its log starts after entry {}, its data ends before", next(&purged).saturating_sub(1));
         return Err(StoreError::corrupt(name(), detail));
     }
-    if let Some(applied) = applied.filter(|_| applied > log.bounds().last) {
+    if let Some(applied) = applied.max(snapshot).filter(|id| Some(*id) > log.bounds().last) {
         // The data was ahead of a log that failed. What was applied is committed; a tail of an older term in its place is not.
         log.truncate_after(None);
         log.purge(applied);

@@ -41,7 +41,7 @@ pub struct RaftTimings {
     pub append_ms_max: u64,
     /// How long a snapshot may stand still between two chunks.
     pub snapshot_chunk_ms_max: u64,
-    /// How long a peer may take to install a snapshot that it has received.
+    /// How long a peer may take to install a snapshot that it has received, beside the time that it needs to read it.
     pub snapshot_install_ms_max: u64,
     /// How long a proposal waits, first in the queue and then for its commit.
     pub propose_ms_max: u64,

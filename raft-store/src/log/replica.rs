@@ -5,6 +5,7 @@
 //! * What is not yet on disk is in the tail; only what is on disk leaves it.
 //! * A reader that went to the database while the log was truncated or purged starts again: it never mixes two logs.
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -62,6 +63,8 @@ struct State {
     generation: u64,
     /// Bytes appended since the last snapshot or restart.
     appended_bytes: u64,
+    /// The same before earlier snapshots, as far as they are not purged: the index after those entries, and their bytes.
+    spans: VecDeque<(u64, u64)>,
 }
 
 /// The bounds of a log and what it has promised.
@@ -218,6 +221,7 @@ impl ReplicaLog {
         let (first, end) = (next(&state.purged), (upto.index + 1).min(next(&state.last)));
         let rows = self.deletes(first..end);
         state.tail.purge(upto.index);
+        state.spans.retain(|(end, _)| *end > upto.index + 1);
         if next(&state.last) <= upto.index {
             state.last = Some(upto);
         }
@@ -331,7 +335,16 @@ impl ReplicaLog {
     }
 
     pub fn snapshot_done(&self) {
-        self.state.lock().appended_bytes = 0;
+        let mut state = self.state.lock();
+        let span = (next(&state.last), std::mem::take(&mut state.appended_bytes));
+        state.spans.push_back(span);
+    }
+
+    /// About how many bytes follow an entry: from the snapshot before it on, but only what was appended since the replica was opened.
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        let state = self.state.lock();
+        let spans = state.spans.iter().filter(|(end, _)| *end > index + 1);
+        state.appended_bytes + spans.map(|(_, bytes)| bytes).sum::<u64>()
     }
 
     /// Up to where the log may be purged so that at most `count` entries and about `bytes` remain; none if all of it

@@ -23,6 +23,7 @@ use crate::blocking::blocking;
 use crate::convert;
 use crate::data::state_machine::StateMachine;
 use crate::data::view::Replica;
+use crate::log::replica::next;
 use crate::net::followers::follows;
 use crate::raft_types::{C, Runtime};
 
@@ -193,6 +194,7 @@ impl<M: Machine> Handler for GroupHandler<M> {
             granted: response.vote_granted,
             last: response.last_log_id.as_ref().map(convert::log_id),
             clock_ms: self.clock.now_ms(),
+            unapplied: next(&response.last_log_id).saturating_sub(*self.replica.applied_next.borrow()),
         })
     }
 
@@ -222,7 +224,10 @@ impl<M: Machine> Handler for GroupHandler<M> {
             data = receive => data?,
             () = self.stop.cancelled() => return Err(stopped("shut down")),
         };
-        blocking(|| self.replica.verify_snapshot(&data)).map_err(|error| {
+        blocking(|| self.replica.verify_snapshot(&data, &self.stop)).map_err(|error| {
+            if self.stop.is_cancelled() {
+                return stopped("shut down");
+            }
             let error = crate::error::describe(&error);
             tracing::error!(replica = %self.replica.id, %error, "a received snapshot is refused");
             Status::data_loss(format!("the snapshot cannot be used: {error}"))

@@ -28,6 +28,7 @@ use super::clocks::Clocks;
 use super::exchange::Ways;
 use super::followers::{Followers, follows};
 use super::heartbeat::Heartbeats;
+use super::laggards::Laggards;
 use super::throttle::Throttle;
 use super::voters::Voters;
 use crate::convert::{self, Route};
@@ -67,6 +68,8 @@ pub(crate) struct Links {
     pub followers: Arc<Followers>,
     /// Where to note what the others say with their votes.
     pub voters: Arc<Voters>,
+    /// Where to note who gets a snapshot.
+    pub laggards: Arc<Laggards>,
     pub faults: Faults,
 }
 
@@ -180,7 +183,12 @@ impl Link {
         Ok(answer?.into_inner().last.as_ref().map(convert::log_id_from))
     }
 
-    async fn ask(&self, rpc: VoteRequest<C>, pre_vote: bool) -> Result<VoteResponse<C>, RPCError<C>> {
+    /// The member's answer, and how many of its entries it has yet to apply.
+    pub async fn ask(
+        &self,
+        rpc: VoteRequest<C>,
+        pre_vote: bool,
+    ) -> Result<(VoteResponse<C>, u64), RPCError<C>> {
         let request = self.vote_request(&rpc, pre_vote);
         let mut client = self.client(Lane::Heartbeat)?;
         let timeout = Duration::from_millis(self.links.timings.election_ms_max);
@@ -191,7 +199,7 @@ impl Link {
         self.links.clocks.heard(self.to, reply.clock_ms, sent);
         let vote = reply.vote.ok_or_else(|| malformed("a vote reply without a vote"))?;
         let last = reply.last.as_ref().map(convert::log_id_from);
-        Ok(VoteResponse::new(convert::vote_from(&vote), last, reply.granted))
+        Ok((VoteResponse::new(convert::vote_from(&vote), last, reply.granted), reply.unapplied))
     }
 }
 
@@ -263,7 +271,7 @@ impl RaftNetworkV2<C> for Link {
         _option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
         let vote = rpc.vote;
-        let answer = self.ask(rpc, false).await?;
+        let (answer, _) = self.ask(rpc, false).await?;
         if answer.vote_granted {
             self.links.voters.voted(self.to, vote, answer.last_log_id);
         }
@@ -275,7 +283,7 @@ impl RaftNetworkV2<C> for Link {
         rpc: VoteRequest<C>,
         _option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        self.ask(rpc, true).await
+        self.ask(rpc, true).await.map(|(answer, _)| answer)
     }
 
     async fn full_snapshot(

@@ -7,7 +7,7 @@
 //!   snapshots: files in checksummed chunks   -->  tmp-*, verified, synced, then installed
 //! ```
 //!
-//! * [`link`]: openraft's network client. [`stream`]: replication. [`send`]: snapshots out.
+//! * [`link`]: openraft's network client. [`stream`]: replication. [`send`]: snapshots out. [`laggards`]: who gets one.
 //! * [`heartbeat`]: heartbeats to one member. [`exchange`]: those of all groups to one node. [`hearing`]: there.
 //! * [`followers`]: who has answered them. [`voters`]: what is known of a follower before it is asked.
 //! * [`server`]: the service; routes and checks. [`handler`]: a group behind it. [`receive`]: snapshots in.
@@ -18,6 +18,7 @@ pub(crate) mod followers;
 pub(crate) mod handler;
 pub(crate) mod hearing;
 pub(crate) mod heartbeat;
+pub(crate) mod laggards;
 pub(crate) mod link;
 pub(crate) mod receive;
 pub(crate) mod send;

@@ -28,6 +28,8 @@ use crate::files::{File, OpenMode};
 use crate::raft_types::{C, Vote};
 
 const CHUNK_BYTES: u64 = 512 * 1024;
+/// Before it installs a snapshot a peer reads all of it, at least so fast.
+const VERIFY_BYTES_PER_SECOND: u64 = 5_000_000;
 /// A chunk and a pause of a simulation's bad days.
 const TINY_CHUNK_BYTES: u64 = 100;
 const SLOW_CHUNK: Duration = Duration::from_millis(700);
@@ -50,11 +52,15 @@ pub(crate) async fn send(
             .collect(),
     };
     let progress = Arc::new(Progress::default());
-    let faults = link.links.faults.clone();
+    let (faults, laggards) = (link.links.faults.clone(), &link.links.laggards);
+    let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
     let reader = Reader { snapshot, files, file: 0, offset: 0, open: None, faults };
+    let laggard = laggards.sending(link.to, index);
+    let install = Duration::from_millis(link.timings().snapshot_install_ms_max)
+        + Duration::from_secs(reader.bytes() / VERIFY_BYTES_PER_SECOND);
     let frames = frames(reader, begin, progress.clone(), link.links.throttle.clone());
     let mut client = link.client(Lane::Bulk)?;
-    let stalled = stalled(link, &progress);
+    let stalled = stalled(link, &progress, install);
     let sending: BoxFuture<'static, _> = Box::pin(async move { client.install_snapshot(frames).await });
     let sent = tokio::select! {
         sent = sending => sent,
@@ -63,8 +69,12 @@ pub(crate) async fn send(
     if let Some(error) = progress.failed.lock().take() {
         return Err(storage(error).into());
     }
+    if sent.as_ref().is_err_and(|status| status.code() == tonic::Code::DataLoss) {
+        laggards.refused.notify_one();
+    }
     let reply = sent.map_err(|status| rpc_error(&status))?.into_inner();
     let vote = reply.vote.ok_or_else(|| malformed("a snapshot reply without a vote"))?;
+    laggard.installed();
     Ok(SnapshotResponse::new(convert::vote_from(&vote)))
 }
 
@@ -82,10 +92,9 @@ impl Progress {
     }
 }
 
-/// Returns when the peer has taken nothing for too long, or takes too long to install.
-async fn stalled(link: &Link, progress: &Progress) -> StreamingError<C> {
+/// Returns when the peer has taken nothing for too long, takes longer than `install` for that, or is not waited for any more.
+async fn stalled(link: &Link, progress: &Progress, install: Duration) -> StreamingError<C> {
     let chunk = Duration::from_millis(link.timings().snapshot_chunk_ms_max);
-    let install = Duration::from_millis(link.timings().snapshot_install_ms_max);
     let started = Instant::now();
     let mut installing = None;
     loop {
@@ -94,6 +103,9 @@ async fn stalled(link: &Link, progress: &Progress) -> StreamingError<C> {
             Some(Some(moved)) => (moved, chunk),
             Some(None) => (*installing.get_or_insert_with(Instant::now), install),
         };
+        if link.links.laggards.is_cut_off(link.to) {
+            return malformed("the log after this snapshot was purged: a newer one is sent").into();
+        }
         let deadline = since + patience;
         if deadline <= Instant::now() {
             return link.timeout(RPCTypes::InstallSnapshot, patience).into();

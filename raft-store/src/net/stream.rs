@@ -18,6 +18,7 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Streaming;
 
 use super::followers::follows;
@@ -97,6 +98,10 @@ where
         sent.push(Sent { at: Instant::now(), entries: !request.entries.is_empty(), term, number });
         convert::append(&request, None)
     }));
+    // HTTP/2 goes on sending when nobody listens any more, and all streams to a member draw from the same entries: those that an
+    // abandoned one took would never be acknowledged.
+    let over = CancellationToken::new();
+    let (outbound, _over) = (outbound.take_until(over.clone().cancelled_owned()), over.drop_guard());
     let patience = Duration::from_millis(link.timings().append_ms_max);
     let patience = link.links.faults.choose(site::EARLY_APPEND_TIMEOUT, patience, PAUSE_MIN);
     let mut client = link.client(Lane::Append)?;
@@ -109,7 +114,7 @@ where
     };
     let (links, member) = (link.links.clone(), link.to);
     let answers =
-        Answers { inbound, links, member, stuck, in_flight, patience, late, pause: &mut link.pause };
+        Answers { inbound, links, member, stuck, in_flight, patience, late, pause: &mut link.pause, _over };
     Ok(stream::unfold(Some(answers), next).boxed())
 }
 
@@ -210,6 +215,8 @@ struct Answers<'s> {
     patience: Duration,
     late: Timeout<C>,
     pause: &'s mut Duration,
+    /// Ends the requests.
+    _over: DropGuard,
 }
 
 /// The next answer. After anything but a match the stream is over: openraft starts another.
@@ -243,7 +250,9 @@ impl Answers<'_> {
         let sent = self.in_flight.pop();
         match reply {
             Ok(None) => None,
-            Ok(Some(_)) if self.stuck.load(Ordering::Relaxed) => {
+            Ok(Some(_))
+                if self.stuck.load(Ordering::Relaxed) || self.links.laggards.is_cut_off(self.member) =>
+            {
                 Some(Err(malformed("the entries to send were purged: what to send is asked anew")))
             }
             Ok(Some(reply)) => {

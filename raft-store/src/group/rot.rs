@@ -1,0 +1,51 @@
+//! A leader whose snapshot has rotted on its disk. Members refuse it, and would be sent it for ever: so another voter leads, and sends its
+//! own. This one does not stop, as it does when it meets such a row itself: a group that needs a new replica may need its vote.
+
+use std::sync::Arc;
+
+use flotilla_types::Machine;
+use openraft::Raft;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio_util::sync::CancellationToken;
+
+use super::members::obstacle;
+use crate::blocking::blocking;
+use crate::data::state_machine::StateMachine;
+use crate::data::view::Replica;
+use crate::error::{describe, is_corrupt};
+use crate::log::replica::ReplicaLog;
+use crate::net::link::Links;
+use crate::raft_types::C;
+
+/// Reads this replica's snapshot whenever a member has refused it. Runs until the replica stops.
+pub(crate) async fn watch<M: Machine>(
+    raft: Raft<C, StateMachine<M>>,
+    replica: Arc<Replica<M>>,
+    log: Arc<ReplicaLog>,
+    links: Links,
+    stop: CancellationToken,
+) {
+    loop {
+        links.laggards.refused.notified().await;
+        let Some(snapshot) = replica.snapshot.lock().clone() else { continue };
+        let Err(error) = blocking(|| replica.verify_snapshot(&snapshot, &stop)) else { continue };
+        if is_corrupt(&error) {
+            let (error, next) =
+                (describe(&error), "when the group has its other replicas, drain this node and wipe it");
+            tracing::error!(replica = %links.own, error, next, "the rows of a replica are corrupt: it cannot fill another one");
+            hand_over(&raft, &log, &links).await;
+        }
+    }
+}
+
+/// To any voter that can lead at once. If none can, the next refusal comes soon.
+async fn hand_over<M: Machine>(raft: &Raft<C, StateMachine<M>>, log: &ReplicaLog, links: &Links) {
+    let members = raft.metrics().borrow_watched().membership_config.clone();
+    for member in members.voter_ids().filter(|member| *member != links.own.member) {
+        if obstacle(raft, log, links, member).await.is_none() {
+            // It fails only if the replica has stopped.
+            let _ = raft.trigger().transfer_leader(member).await;
+            return;
+        }
+    }
+}
