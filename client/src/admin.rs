@@ -17,7 +17,7 @@ use crate::backoff::Backoff;
 use crate::client::{Client, until};
 use crate::controller::{self, Question};
 use crate::drive::{Exchange, drive, rpc};
-use crate::error::{ClientError, Kind};
+use crate::error::ClientError;
 use crate::failure::{Failure, FailureKind};
 use crate::shared::Shared;
 use crate::topology::View;
@@ -169,12 +169,15 @@ impl Admin {
         let lock = Lock { name: name.to_owned(), holder: holder.to_owned(), ttl_ms, again: false };
         let mut backoff = Backoff::default();
         loop {
-            match self.change(Change::Lock(lock.clone())).await {
-                Err(held) if held.kind() == Kind::Admin(Code::Refused) && Instant::now() < until => {}
-                result => {
-                    let Response { token, expires_at_ms, .. } = result?;
-                    return Ok(LockGrant { token, expires_at_ms });
+            let answer = self.change(Change::Lock(lock.clone())).await?;
+            match answer.code() {
+                Code::Ok => {
+                    return Ok(LockGrant { token: answer.token, expires_at_ms: answer.expires_at_ms });
                 }
+                code if Instant::now() >= until => {
+                    return Err(ClientError::Admin { code, message: answer.message });
+                }
+                _ => {}
             }
             let pause = backoff.next(&*self.client.shared().env.random, Duration::ZERO);
             tokio::time::sleep(pause.min(until.saturating_duration_since(Instant::now()))).await;
@@ -210,7 +213,9 @@ impl Admin {
         // 0 would mean: harmless to repeat.
         let request_id = shared.env.random.next_u64().max(1);
         let response = drive(shared, &Asked { request_id, change }, manner).await?;
-        shared.topology.stale.notify_one();
+        if response.code() == Code::Ok {
+            shared.topology.stale.notify_one();
+        }
         Ok(response)
     }
 }
@@ -325,6 +330,8 @@ impl Exchange for Asked {
         let response = answer.response.unwrap_or_default();
         match response.code() {
             Code::Ok => Verdict::Done(response),
+            // Definite also after an attempt that was lost: the controller remembers it then, and tells that one the same.
+            Code::Refused if matches!(self.change, Change::Lock(_)) => Verdict::Done(response),
             // The change waits, as long as the caller does: for a cloud migration that holds the configuration still, say.
             Code::Paused => Verdict::Later { after: PAUSED, elsewhere: false, why: response.message },
             code => Verdict::AdminRefused { code, message: response.message },

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use flotilla_proto::kv_v1::{Consistency, ScanRequest, ScanResponse};
-use flotilla_types::limits::SCAN_ROWS_MAX;
+use flotilla_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::{Bytes, ShardId};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
@@ -28,6 +28,8 @@ use crate::verdict::{Verdict, of_reply};
 const READS_MAX: usize = 32;
 /// A shard is asked for at least so many rows at a time.
 const SHARD_ROWS_MIN: usize = 16;
+/// A page ends with the row that makes it so long: it has to come within one timeout, and to fit into memory.
+const PAGE_BYTES: usize = 16 * SCAN_BYTES_MAX;
 
 /// Which keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -48,7 +50,7 @@ pub enum ScanRange {
 /// How to read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScanOptions {
-    /// How many rows a page has, 1 to 10000.
+    /// How many rows a page has, 1 to 10000; fewer if they come to more than 16 MiB.
     pub page: usize,
     /// Leave the values out.
     pub keys_only: bool,
@@ -75,6 +77,7 @@ pub struct Scan {
     heads: BinaryHeap<Reverse<(Bytes, usize)>>,
     /// The next page, as far as it has come. It stays here when a call fails or is given up.
     page: Vec<(Bytes, Versioned)>,
+    page_bytes: usize,
 }
 
 /// One shard's rows.
@@ -104,6 +107,7 @@ impl Scan {
             feeds: (0..shards).map(feed).collect(),
             heads: BinaryHeap::new(),
             page: Vec::new(),
+            page_bytes: 0,
         }
     }
 
@@ -111,18 +115,18 @@ impl Scan {
     /// each page; after an error, or when the call was dropped, the same page can be asked for again.
     pub async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, Versioned)>>, ClientError> {
         self.check()?;
-        let wanted = self.options.page.min(self.left);
         let deadline = self.client.deadline();
-        while self.page.len() < wanted {
+        while self.has_room() {
             if self.feeds.iter().any(Feed::is_hungry) {
                 self.refill(deadline).await?;
             }
-            if !self.merge(wanted) {
+            if !self.merge() {
                 break;
             }
         }
         let page = std::mem::take(&mut self.page);
         self.left -= page.len();
+        self.page_bytes = 0;
         Ok((!page.is_empty()).then_some(page))
     }
 
@@ -141,11 +145,16 @@ impl Scan {
         bounds.iter().filter(|bound| !bound.is_empty()).try_for_each(|bound| check_key(bound))
     }
 
+    fn has_room(&self) -> bool {
+        self.page.len() < self.options.page.min(self.left) && self.page_bytes < PAGE_BYTES
+    }
+
     /// Moves rows into the page, smallest key first, until it is full or a shard must be read first; `false` at the end.
-    fn merge(&mut self, wanted: usize) -> bool {
-        while self.page.len() < wanted {
+    fn merge(&mut self) -> bool {
+        while self.has_room() {
             let Some(Reverse((_, index))) = self.heads.pop() else { return false };
             let feed = &mut self.feeds[index];
+            self.page_bytes += feed.rows.front().map_or(0, size);
             self.page.extend(feed.rows.pop_front());
             match feed.rows.front() {
                 Some((key, _)) => self.heads.push(Reverse((key.clone(), index))),
@@ -161,7 +170,10 @@ impl Scan {
     async fn refill(&mut self, deadline: Instant) -> Result<(), ClientError> {
         let rows = (self.options.page.min(self.left) * 2 / self.feeds.len().max(1)).max(SHARD_ROWS_MIN);
         let rows = rows.min(self.options.page);
-        let low = |feed: &Feed| !feed.exhausted && feed.rows.len() <= rows / 4;
+        let low = |feed: &Feed| {
+            let is_short = || feed.rows.iter().map(size).sum::<usize>() <= SCAN_BYTES_MAX / 4;
+            !feed.exhausted && feed.rows.len() <= rows / 4 && is_short()
+        };
         let due: Vec<usize> = (0..self.feeds.len()).filter(|index| low(&self.feeds[*index])).collect();
         let this = &*self;
         let pages = due.into_iter().map(|index| async move {
@@ -232,6 +244,10 @@ impl Feed {
     fn is_hungry(&self) -> bool {
         self.rows.is_empty() && !self.exhausted
     }
+}
+
+fn size((key, found): &(Bytes, Versioned)) -> usize {
+    key.len() + found.value.len()
 }
 
 fn rows_of(gid: u64, config: u64, rows: Vec<flotilla_proto::kv_v1::ScanRow>) -> Vec<(Bytes, Versioned)> {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flotilla_proto::ctrl_v1::{Directory, ShardConfig};
+use flotilla_proto::ctrl_v1::{Directory, GroupState, ShardConfig};
 use flotilla_types::limits::SHARDS_MAX;
 use flotilla_types::{ShardId, shard_of_key};
 use parking_lot::Mutex;
@@ -26,9 +26,10 @@ impl View {
         (1..=SHARDS_MAX).contains(&shards).then(|| shard_of_key(key, shards))
     }
 
-    /// The addresses of a group's replicas.
+    /// The addresses of a group's replicas. None of one that is torn down: hints may still name it, and its machines may be off.
     pub(crate) fn addresses(&self, gid: u64) -> Vec<Arc<str>> {
-        let replicas = self.directory.group(gid).map_or(&[][..], |group| &group.replicas);
+        let group = self.directory.group(gid).filter(|group| group.state() != GroupState::TornDown);
+        let replicas = group.map_or(&[][..], |group| &group.replicas);
         replicas.iter().filter_map(|replica| self.address(replica.node)).collect()
     }
 

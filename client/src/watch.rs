@@ -49,18 +49,24 @@ pub(crate) async fn keep_fresh(shared: Shared) {
 async fn follow(shared: &Shared, address: &str) -> Result<(), Failure> {
     let mut stream = open(shared, address).await?;
     let broken = |status: Status| Failure::from_status(address, &status);
-    loop {
-        tokio::select! {
-            biased;
-            message = stream.message() => match message.map_err(broken)? {
-                Some(message) => take(shared, message, address)?,
-                None => return Ok(()),
-            },
-            () = shared.topology.stale.notified() => {
-                ask(shared).await;
-                tokio::time::sleep(CALM).await;
-            }
+    let pushed = async {
+        while let Some(message) = stream.message().await.map_err(broken)? {
+            take(shared, message, address)?;
         }
+        Ok(())
+    };
+    // Beside it: a controller that does not answer must not hold up what another one pushes.
+    let asked = async {
+        loop {
+            shared.topology.stale.notified().await;
+            ask(shared).await;
+            tokio::time::sleep(CALM).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        ended = pushed => ended,
+        never = asked => never,
     }
 }
 

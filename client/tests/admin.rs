@@ -102,6 +102,18 @@ async fn a_held_lock_is_waited_for() {
 }
 
 #[tokio::test]
+async fn a_lost_attempt_does_not_end_the_wait_for_a_lock() {
+    let (_world, node) = World::single().await;
+    node.on_admin(|nth, _| match nth {
+        0 => Err(Status::unavailable("cut")),
+        1 => Ok(refused(Code::Refused, "held by b")),
+        _ => Ok(done(1)),
+    });
+    let long = Duration::from_secs(20);
+    connect(&[&node]).await.admin().lock("l", "a", long, long).await.unwrap();
+}
+
+#[tokio::test]
 async fn the_controller_hears_that_a_lock_was_asked_for_before() {
     let (_world, node) = World::single().await;
     node.on_admin(|nth, _| if nth == 0 { Err(Status::unavailable("cut")) } else { Ok(done(1)) });

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use common::{Act, Node, World, closed_port, connect, hinted, ok, options, refuse, try_connect};
 use flotilla_client::{Client, Kind, ScanOptions, ScanRange};
+use flotilla_proto::ctrl_v1::GroupState;
 use flotilla_proto::kv_v1::{Code, Hint};
 
 #[tokio::test]
@@ -204,6 +205,32 @@ async fn a_silent_new_owner_sends_us_back_to_the_earlier_one() {
     let began = Instant::now();
     assert_eq!(client.put("k", "v").await.unwrap().gid, 1);
     assert!(began.elapsed() < Duration::from_secs(2), "remembered");
+}
+
+/// A group that once gave the shard away names whom it gave it to, until it has all of it again.
+#[tokio::test]
+async fn a_group_that_has_left_is_not_asked_whoever_names_it() {
+    let (world, new_owner, old_owner) = World::pair().await;
+    let gone = world.start(3).await;
+    world.group(3, &[&gone]);
+    [1, 3, 2, 1].into_iter().for_each(|gid| world.give_all_to(gid));
+    world.facts.send_modify(|(_, directory)| directory.groups[2].set_state(GroupState::TornDown));
+    gone.on(|_, _| Act::Never);
+    new_owner.on(|_, _| Act::Reply(hinted(Code::WrongGroup, 1, Hint { gid: 3, ..Hint::default() })));
+    assert_eq!(connect(&[&old_owner]).await.put("k", "v").await.unwrap().gid, 2);
+    assert_eq!(gone.seen().len(), 0);
+}
+
+#[tokio::test]
+async fn a_look_at_earlier_owners_leads_back_to_the_present_one() {
+    let (world, earlier, owner) = World::pair().await;
+    [4, 1, 3, 2].into_iter().for_each(|gid| world.give_all_to(gid));
+    earlier.on(|_, _| Act::Reply(hinted(Code::WrongGroup, 1, Hint { gid: 3, ..Hint::default() })));
+    // It is without a leader for so long that the client looks back.
+    let leaderless = || hinted(Code::WrongLeader, 2, Hint::default());
+    owner.on(move |nth, command| Act::Reply(if nth < 6 { leaderless() } else { ok(command) }));
+    assert_eq!(connect(&[&owner]).await.put("k", "v").await.unwrap().gid, 2);
+    assert!(!earlier.seen().is_empty());
 }
 
 #[tokio::test]

@@ -46,6 +46,19 @@ async fn rows_come_in_order_whatever_the_page() {
 }
 
 #[tokio::test]
+async fn a_page_of_large_values_has_fewer_rows() {
+    let (world, node) = World::single().await;
+    let value = Bytes::from(vec![7; 1 << 18]);
+    world.rows.lock().extend((0..150).map(|n| (format!("key{n:05}").into(), value.clone())));
+    let mut scan = connect(&[&node]).await.scan(ScanRange::All, ScanOptions::default());
+    let mut pages = Vec::new();
+    while let Some(page) = scan.next_page().await.unwrap() {
+        pages.push(page.len());
+    }
+    assert_eq!(pages, [64, 64, 22]);
+}
+
+#[tokio::test]
 async fn ranges_prefixes_and_limits() {
     let (world, node) = World::single().await;
     let all = fill(&world, 300);

@@ -78,7 +78,7 @@ impl Trip<'_> {
         }
         let mut candidates = topology.candidates(gid);
         if candidates.is_empty() {
-            self.last = format!("group {gid} is not in the directory yet");
+            self.last = format!("group {gid} is not in the directory yet, or has left");
             topology.stale.notify_one();
             return None;
         }

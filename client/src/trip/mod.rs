@@ -126,12 +126,10 @@ impl<'a> Trip<'a> {
             if self.is_hopeless() {
                 return None;
             }
+            self.forget_detour(gid);
             match self.earlier_owner(gid).await {
                 Some(gid) => self.gid = Some(gid),
-                None => {
-                    self.forget_detour(gid);
-                    self.end_round(Duration::ZERO);
-                }
+                None => self.end_round(Duration::ZERO),
             }
         }
     }
