@@ -1,8 +1,8 @@
 //! One HTTP client for everything: pooled connections, time-outs of its own, and answers of bounded size.
 
 use std::error::Error;
-use std::sync::Arc;
-use std::sync::Once;
+use std::net::IpAddr;
+use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -17,7 +17,6 @@ use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
 use crate::class::Failure;
-use crate::error::BackupError;
 use crate::xml::read_error;
 
 /// How long to wait for a connection.
@@ -33,8 +32,36 @@ pub type Exchange = BoxCloneSyncService<http::Request<Bytes>, http::Response<Byt
 /// How requests leave.
 #[derive(Clone, Debug)]
 enum Way {
-    Client(reqwest::Client),
+    Clients(Arc<Clients>),
     Exchange(Exchange),
+}
+
+/// What runs on this machine is never behind a proxy, and what does not may be: a migration store can be the one and its bucket the other.
+/// Each is made when it is first needed, since that reads all certificates.
+#[derive(Default, Debug)]
+struct Clients {
+    near: OnceLock<Result<reqwest::Client, String>>,
+    far: OnceLock<Result<reqwest::Client, String>>,
+}
+
+impl Clients {
+    fn of(&self, url: &Url) -> Result<&reqwest::Client, Failure> {
+        let is_near = is_loopback(url);
+        let made = if is_near { &self.near } else { &self.far }.get_or_init(|| {
+            choose_cryptography();
+            let builder = reqwest::Client::builder()
+                .connect_timeout(CONNECT_TIMEOUT)
+                .redirect(reqwest::redirect::Policy::none())
+                .user_agent("flotilla");
+            if is_near { builder.no_proxy() } else { builder }.build().map_err(|error| words(&error))
+        });
+        made.as_ref().map_err(|why| Failure::unanswered(format!("no HTTP client: {why}")))
+    }
+}
+
+fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default();
+    host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 /// The client.
@@ -131,20 +158,8 @@ impl Request {
 
 impl Http {
     /// A client for one target.
-    pub fn new(host: Option<&str>, idle: Duration) -> Result<Self, BackupError> {
-        choose_cryptography();
-        let mut builder = reqwest::Client::builder()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .redirect(reqwest::redirect::Policy::none())
-            .user_agent("flotilla");
-        // What runs on this machine is never behind a proxy.
-        if host.is_some_and(|host| host == "localhost" || host.starts_with("127.") || host == "[::1]") {
-            builder = builder.no_proxy();
-        }
-        let client = builder
-            .build()
-            .map_err(|error| BackupError::Invalid(format!("no HTTP client: {}", words(&error))))?;
-        Ok(Self { way: Way::Client(client), idle })
+    pub fn new(idle: Duration) -> Self {
+        Self { way: Way::Clients(Arc::default()), idle }
     }
 
     /// One whose requests never leave this process.
@@ -154,7 +169,7 @@ impl Http {
 
     async fn respond(&self, request: Request) -> Result<reqwest::Response, Failure> {
         match &self.way {
-            Way::Client(client) => dressed(client, request).send().await.map_err(failed),
+            Way::Clients(clients) => dressed(clients.of(&request.url)?, request).send().await.map_err(failed),
             Way::Exchange(exchange) => {
                 let whole = whole(request).await;
                 let answer = async { exchange.clone().oneshot(whole?).await };
@@ -308,4 +323,16 @@ fn words(error: &dyn Error) -> String {
         cause = error.source();
     }
     words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn this_machine_is_known_at_any_port() {
+        let is = |host: &str| is_loopback(&Url::parse(&format!("http://{host}/x")).unwrap());
+        assert!(["localhost:7900", "[::1]:7900", "127.0.0.2:80", "127.0.0.1"].into_iter().all(is));
+        assert!(!["127.example.org", "localhost.example.org", "10.0.0.1"].into_iter().any(is));
+    }
 }

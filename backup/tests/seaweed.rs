@@ -248,3 +248,11 @@ async fn a_store_gives_out_urls_that_expire_and_only_to_whom_it_may() {
     assert!(!error);
     assert!(with("open sesame", &other).put("x", "x".into(), false).await.is_err());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prefix_of_odd_signs_is_taken_as_it_is() {
+    let Some(server) = Seaweed::start(BUCKET) else { return };
+    let target = common::bucket(&server.endpoint(), "~bob/[a]*", impatient());
+    target.put("m1-a1/x", "x".into(), false).await.unwrap();
+    assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 1);
+}

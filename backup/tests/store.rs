@@ -4,6 +4,8 @@
 
 mod common;
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use common::proxy::Fault;
@@ -99,5 +101,34 @@ async fn the_plain_protocol_will_do_and_no_store_remembers_anything() {
         }
         call(Method::PUT, &format!("/{id}/uploaded"), json!({})).await;
         assert!(server.read_object(BUCKET, &format!("store/{id}/dump.kvd")).unwrap() == dump);
+    }
+}
+
+#[tokio::test]
+async fn a_lost_answer_does_not_spoil_a_registration() {
+    let fake = common::fake::start().await;
+    let lost = Arc::new(AtomicBool::new(false));
+    let once = lost.clone();
+    let lose_one = move |seen: &common::proxy::Seen| {
+        let is_it = seen.method == "PUT" && seen.path.ends_with("MIGRATION.json");
+        if is_it && !once.swap(true, Ordering::Relaxed) { Fault::LoseReply } else { Fault::Pass }
+    };
+    let proxy = common::proxy::start(&fake.endpoint, lose_one).await;
+    common::open(common::Mode::Store, &proxy.endpoint).await;
+    assert!(lost.load(Ordering::Relaxed));
+}
+
+/// Each of up to ten thousand URLs would repeat it.
+#[tokio::test]
+async fn a_long_upload_id_is_refused() {
+    let fake = common::fake::start().await;
+    let store = common::migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
+    let made = ask(Method::POST, &format!("{store}/api/v2/migration"), Vec::new()).await.1;
+    let url = format!("{store}/api/v2/migration/{}/multipart", made["id"].as_str().unwrap());
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    for (bytes, status) in [(1024, 200), (1025, 400), (0, 400)] {
+        let body = json!({ "part_count": 2, "multipart_upload_id": "a".repeat(bytes) }).to_string();
+        let request = client.put(&url).header("content-type", "application/json").body(body);
+        assert_eq!(request.send().await.unwrap().status().as_u16(), status, "{bytes} bytes");
     }
 }

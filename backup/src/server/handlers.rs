@@ -27,6 +27,8 @@ const SEALED: &str = "UPLOADED.json";
 const SINGLE: &str = "dump.kvd";
 /// The longest key of a file.
 const FILE_BYTES_MAX: usize = 512;
+/// The longest id of an upload: the URL of each part repeats it. Amazon's have about 130 bytes.
+const UPLOAD_BYTES_MAX: usize = 1024;
 
 type Answer<T> = Result<Json<T>, Refused>;
 type Shared = State<MigrationStore>;
@@ -43,7 +45,8 @@ pub async fn status(State(store): Shared, headers: HeaderMap) -> Answer<serde_js
 pub async fn create(State(store): Shared, headers: HeaderMap) -> Answer<Migration> {
     store.admit(&headers)?;
     let id = format!("{:032x}", rand::rng().random::<u128>());
-    store.inner.target.put(&format!("{id}/{BORN}"), "{}".into(), true).await?;
+    // Nobody else has this id. A create-only write would fail when it is sent again after a lost answer.
+    store.inner.target.put(&format!("{id}/{BORN}"), "{}".into(), false).await?;
     remember(&store.inner.known, &id);
     let upload_url = store.sign(&Op::Put, &id, SINGLE).await?;
     tracing::info!("migration created");
@@ -65,7 +68,12 @@ pub async fn multipart(
         return Err(Refused::invalid(format!("parts {first} to {last}: there are 1 to {PARTS_MAX}")));
     }
     let upload = match asked.multipart_upload_id {
-        Some(upload) => upload,
+        Some(upload) if (1..=UPLOAD_BYTES_MAX).contains(&upload.len()) => upload,
+        Some(_) => {
+            let what =
+                format!("multipart_upload_id: 1 to {UPLOAD_BYTES_MAX} bytes, or none to begin an upload");
+            return Err(Refused::invalid(what));
+        }
         None => store.inner.target.create_upload(&format!("{id}/{file}"), asked.part_count).await?,
     };
     let mut multipart_urls = BTreeMap::new();

@@ -167,7 +167,7 @@ impl Target {
             Urls::S3(bucket) => bucket.host().unwrap_or_else(|| "the store".to_owned()),
             Urls::Store(store) => store.host(),
         };
-        let http = Http::new(Some(&host), patience.idle)?;
+        let http = Http::new(patience.idle);
         Ok(Self { inner: Arc::new(Inner { address, host, http, patience, urls }) })
     }
 

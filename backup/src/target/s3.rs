@@ -61,7 +61,12 @@ impl Bucket {
     pub async fn sign(&self, op: &Op<'_>, key: &str, life: Duration) -> Result<Url, Failure> {
         let full = self.full_key(key);
         let is_listing = matches!(op, Op::ListUploads { .. } | Op::ListObjects { .. });
-        let path = if is_listing { Path::default() } else { Path::from(full.as_str()) };
+        // `Path::from` would turn `~`, `*` and the like into `%7E` in the key itself, where no listing finds it.
+        let path = Path::parse(if is_listing { "" } else { &full }).map_err(|error| Failure {
+            class: Class::Refused,
+            said: error.to_string(),
+            unanswered: false,
+        })?;
         let signer = match &self.signer {
             Signs::Keys(signer) => signer,
             Signs::Nobody(bucket) => return plain(bucket, path.as_ref(), &query(op, &full)),

@@ -10,7 +10,7 @@ use md5::{Digest, Md5};
 use tokio::sync::watch;
 
 use super::UploadJob;
-use super::local::{LocalFile, LocalFiles, blocking};
+use super::local::{LocalFile, blocking};
 use crate::error::BackupError;
 use crate::turns::in_turn;
 
@@ -39,10 +39,8 @@ pub struct Fingerprint {
 
 impl Reading {
     /// Begins to read a job's file, away from the runtime's threads; that ends when the file does, or when nobody waits any more.
-    pub fn begin(files: &dyn LocalFiles, job: &UploadJob, part_bytes: u64) -> Result<Self, BackupError> {
-        let failed = |source| BackupError::Local { path: job.path.clone(), source };
-        let file = files.open(&job.path).map_err(failed)?;
-        let size = file.size().map_err(failed)?;
+    pub fn begin(file: Arc<dyn LocalFile>, job: &UploadJob, part_bytes: u64) -> Result<Self, BackupError> {
+        let size = file.size().map_err(|source| BackupError::Local { path: job.path.clone(), source })?;
         if size != job.length {
             let what = format!("it has {size} bytes, {} were dumped", job.length);
             return Err(BackupError::LocalDamaged { path: job.path.clone(), what });
@@ -189,7 +187,7 @@ pub fn base64(bytes: &[u8; 16]) -> String {
 mod tests {
     use std::path::Path;
 
-    use super::super::local::SystemFiles;
+    use super::super::local::{LocalFiles, SystemFiles};
     use super::*;
 
     fn job(path: &Path, content: &[u8]) -> UploadJob {
@@ -199,7 +197,9 @@ mod tests {
     }
 
     async fn digests(path: &Path) {
-        let begin = |job: &UploadJob, part_bytes| Reading::begin(&SystemFiles, job, part_bytes);
+        let begin = |job: &UploadJob, part_bytes| {
+            Reading::begin(SystemFiles.open(&job.path).unwrap(), job, part_bytes)
+        };
         let empty = begin(&job(path, b""), 5).unwrap();
         assert!(empty.whole().await.unwrap().is_object("\"d41d8cd98f00b204e9800998ecf8427e\""));
         assert_eq!(base64(&empty.part(1).await.unwrap()), "1B2M2Y8AsgTpgAmY7PhCfg==");

@@ -172,11 +172,13 @@ impl Uploader {
 
     async fn send(&self, job: &UploadJob, events: Arc<dyn UploadEvents>) -> Result<Uploaded, BackupError> {
         let part_bytes = self.part_bytes(job);
-        let reading = Reading::begin(&*self.files, job, part_bytes)?;
+        let opened = self.files.open(&job.path);
+        let file = opened.map_err(|source| BackupError::Local { path: job.path.clone(), source })?;
+        let reading = Reading::begin(file.clone(), job, part_bytes)?;
         if let Some(etag) = self.is_there(job, &reading).await? {
             return Ok(Uploaded { etag, length: job.length, kept_bytes: job.length });
         }
-        let sending = parts::Sending { uploader: self, job, reading, part_bytes, events };
+        let sending = parts::Sending { uploader: self, job, file, reading, part_bytes, events };
         let (etag, kept_bytes) = if self.in_parts(job) {
             Box::pin(sending.in_parts()).await?
         } else {

@@ -23,6 +23,7 @@ const BEGINNINGS_MAX: u32 = 3;
 pub struct Sending<'a> {
     pub uploader: &'a Uploader,
     pub job: &'a UploadJob,
+    pub file: Arc<dyn LocalFile>,
     pub reading: Reading,
     pub part_bytes: u64,
     pub events: Arc<dyn UploadEvents>,
@@ -194,11 +195,11 @@ impl Sending<'_> {
         let retries = self.uploader.target.retries();
         let (mut tries, mut denied) = (0, false);
         loop {
-            let failure =
-                match self.part_once(op, md5, Slice { file: self.open()?, offset, length }, denied).await {
-                    Ok(etag) => return Ok(etag),
-                    Err(failure) => failure,
-                };
+            let slice = Slice { file: self.file.clone(), offset, length };
+            let failure = match self.part_once(op, md5, slice, denied).await {
+                Ok(etag) => return Ok(etag),
+                Err(failure) => failure,
+            };
             tries += 1;
             let helps = match failure.class {
                 Class::Busy => {
@@ -219,15 +220,6 @@ impl Sending<'_> {
                 tokio::time::sleep(retries.wait(tries)).await;
             }
         }
-    }
-
-    fn open(&self) -> Result<Arc<dyn LocalFile>, Failure> {
-        let opened = self.uploader.files.open(&self.job.path);
-        opened.map_err(|error| Failure {
-            class: Class::Refused,
-            said: format!("cannot read {}: {error}", self.job.path.display()),
-            unanswered: false,
-        })
     }
 
     async fn part_once(
