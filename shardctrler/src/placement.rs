@@ -37,7 +37,15 @@ pub struct Plan {
 }
 
 /// What to change, if at most `changes_max` groups may be changing at a time.
-pub fn plan(directory: &Directory, health: &BTreeMap<u64, Health>, changes_max: usize) -> Plan {
+///
+/// `hold` says why a replica that could leave its node stays for now. Such a change takes no room. It is not asked about lost replicas, nor
+/// about changes that have begun.
+pub fn plan(
+    directory: &Directory,
+    health: &BTreeMap<u64, Health>,
+    changes_max: usize,
+    hold: impl Fn(&ChangeReplicas) -> Option<String>,
+) -> Plan {
     let view = View { directory, health };
     let mut plan = Plan::default();
     if let Some(obstacle) = view.blindness() {
@@ -50,17 +58,10 @@ pub fn plan(directory: &Directory, health: &BTreeMap<u64, Health>, changes_max: 
     let is_alive = |node| view.health(node) == Health::Alive;
     let (mut running, stuck): (Vec<_>, Vec<_>) =
         changing.partition(|group| can_end(directory, group, is_alive));
-    running.retain(|group| {
-        let is_redirected = plan.changes.iter().any(|change| change.gid == group.gid);
-        let Some(lost) = view.awaited(group).filter(|_| !is_redirected && changes_max > 0) else { return true };
-        let change = view.replace(group, lost, Cause::Lost, &hosted);
-        plan.changes.extend(change);
-        plan.obstacles.extend(change.is_none().then(|| {
-            let gid = group.gid;
-            format!("the change of group {gid} cannot end without node {lost}: bring it back, or start another node")
-        }));
-        change.is_some()
-    });
+    if changes_max > 0 {
+        let waiting = view.unblock(&running, &hosted, &mut plan);
+        running.retain(|group| !waiting.contains(&group.gid));
+    }
     plan.obstacles.extend(view.same_addresses());
     plan.obstacles.extend(stuck.iter().map(|GroupRecord { gid, .. }| {
         format!("group {gid} has no majority: its members cannot change; bring back its nodes and disks")
@@ -71,13 +72,17 @@ pub fn plan(directory: &Directory, health: &BTreeMap<u64, Health>, changes_max: 
     }
     let mut room = changes_max.saturating_sub(running.len());
     let mut groups: Vec<_> = view.groups().filter(|group| group.change.is_none()).collect();
-    // Lost replicas first: whoever asks may hold the other changes back, and they have taken the room.
+    // Lost replicas first: one that is drained still counts for its group.
     let has_lost =
         |group: &GroupRecord| group.replicas.iter().any(|replica| view.health(replica.node) == Health::Lost);
     groups.sort_by_key(|group| (!has_lost(group), view.slack(group), group.gid));
     let mut waiting = None;
     for group in groups {
-        match view.change(group, &hosted) {
+        let change = view.change(group, &hosted).and_then(|change| {
+            let held = change.as_ref().filter(|change| change.cause() != Cause::Lost).and_then(&hold);
+            held.map_or(Ok(change), Err)
+        });
+        match change {
             Ok(Some(change)) if room > 0 => {
                 *hosted.entry(change.add).or_default() += 1;
                 plan.changes.push(change);
@@ -244,6 +249,25 @@ impl View<'_> {
         let elsewhere = self.replace(group, joins, cause, hosted);
         let may_go_back = going.is_empty() || going.iter().any(|replica| has_disk(self.directory, replica));
         elsewhere.or_else(|| (cause == Cause::Lost && may_go_back).then_some(back))
+    }
+
+    /// Replaces the lost nodes that running changes wait for. Gives the groups for which there is no other node.
+    fn unblock(&self, running: &[&GroupRecord], hosted: &BTreeMap<u64, usize>, plan: &mut Plan) -> Vec<u64> {
+        let mut waiting = Vec::new();
+        for group in running {
+            let gid = group.gid;
+            let is_redirected = plan.changes.iter().any(|change| change.gid == gid);
+            let Some(lost) = self.awaited(group).filter(|_| !is_redirected) else { continue };
+            if let Some(change) = self.replace(group, lost, Cause::Lost, hosted) {
+                plan.changes.push(change);
+            } else {
+                plan.obstacles.push(format!(
+                    "the change of group {gid} cannot end without node {lost}: bring it back, or start another node"
+                ));
+                waiting.push(gid);
+            }
+        }
+        waiting
     }
 
     /// A lost node without which the group's change never ends: its replica has yet to get a vote, or the others would be no majority.

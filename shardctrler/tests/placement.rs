@@ -5,8 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_shardctrler::api::command::ChangeReplicas;
 use flotilla_shardctrler::api::{Cause, Change, Directory, GroupRecord, NodeRecord, Replica};
 use flotilla_shardctrler::leadership::{self, Led};
-use flotilla_shardctrler::placement::{Health, Plan, balance, plan};
+use flotilla_shardctrler::placement::{self, Health, Plan, balance};
 use proptest::prelude::*;
+
+/// Nothing is held.
+fn plan(directory: &Directory, health: &BTreeMap<u64, Health>, changes_max: usize) -> Plan {
+    placement::plan(directory, health, changes_max, |_| None)
+}
 
 /// A cluster: zones of its nodes (0: none), which are drained, and the nodes of each group.
 fn cluster() -> impl Strategy<Value = Directory> {
@@ -400,6 +405,25 @@ fn a_lost_replica_goes_before_a_drained_one() {
     let health = (1..=7).map(|node| (node, if node == 6 { Health::Lost } else { Health::Alive })).collect();
     let changes = plan(&directory, &health, 1).changes;
     assert_eq!(changes.iter().map(|change| (change.gid, change.remove)).collect::<Vec<_>>(), [(2, 6)]);
+}
+
+#[test]
+fn a_replica_that_is_held_takes_no_room_and_a_lost_one_is_not_held() {
+    let group = |gid| GroupRecord {
+        gid,
+        replicas: [1, 2, 3].map(on).into(),
+        initialised: true,
+        ..GroupRecord::default()
+    };
+    let nodes = (1..=4).map(|at| NodeRecord { drained: at == 1, ..node(at) }).collect();
+    let directory = Directory { nodes, groups: vec![group(1), group(2)], ..Directory::default() };
+    let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
+    let hold = |change: &ChangeReplicas| (change.gid == 1).then(|| "held".to_owned());
+    let gids = |plan: &Plan| plan.changes.iter().map(|change| change.gid).collect::<Vec<_>>();
+    let drained = placement::plan(&directory, &health, 1, hold);
+    assert_eq!((gids(&drained), drained.obstacles), (vec![2], vec!["held".to_owned()]));
+    health.insert(1, Health::Lost);
+    assert_eq!(gids(&placement::plan(&directory, &health, 1, hold)), [1]);
 }
 
 #[test]

@@ -25,7 +25,7 @@ use flotilla_raft_store::{Group, Role};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::command::{ChangeReplicas, Kind};
 use flotilla_shardctrler::api::settings::NODE_LOST_AFTER_MS_MIN;
-use flotilla_shardctrler::api::{Cause, Code, Command, GroupState};
+use flotilla_shardctrler::api::{Code, Command, GroupState};
 use flotilla_shardctrler::leadership::{self, Transfer};
 use flotilla_shardctrler::placement::{self, Health};
 use tokio::time::{Instant, sleep_until};
@@ -125,12 +125,8 @@ impl Care {
         let directory = machine.directory();
         let rules = Rules::of(directory, &self.local.options.settings);
         let health = health(&self.local, directory);
-        let mut plan = placement::plan(directory, &health, rules.replica_changes_max);
-        plan.changes.retain(|change| {
-            let obstacle = carried_by(machine, change);
-            plan.obstacles.extend(obstacle.clone());
-            obstacle.is_none()
-        });
+        let hold = |change: &ChangeReplicas| carried_by(machine, change);
+        let plan = placement::plan(directory, &health, rules.replica_changes_max, hold);
         if self.local.beats.set_obstacles(&plan.obstacles) {
             plan.obstacles.iter().for_each(|obstacle| warn!("{obstacle}"));
         }
@@ -212,11 +208,9 @@ impl Care {
 /// would call that node safe to stop.
 fn carried_by(machine: &ShardCtrler, change: &ChangeReplicas) -> Option<String> {
     let ChangeReplicas { gid, remove, .. } = *change;
-    let is_new = machine.directory().group(gid)?.change.is_none();
     let needs =
         |record: &&Record| record.state() < State::Upload || work::of_node(record, remove).next().is_some();
-    let id =
-        machine.migrations().values().find(needs).filter(|_| is_new && change.cause() != Cause::Lost)?.id;
+    let id = machine.migrations().values().find(needs)?.id;
     Some(format!(
         "the replica of group {gid} stays on node {remove} while migration {id} needs it: wait, or flotilla migration cancel"
     ))
