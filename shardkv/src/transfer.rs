@@ -11,7 +11,7 @@ use flotilla_types::limits::VALUE_BYTES_MAX;
 use flotilla_types::planted::{self, Bug};
 use flotilla_types::{ConfigNum, EngineError, Reader, ShardId};
 
-use crate::api::{Chunk, Last, Row, RowKind, TransferAnswer, TransferCursor, TransferPhase};
+use crate::api::{Chunk, Last, ROUNDS_SEALED, Row, RowKind, TransferAnswer, TransferCursor, TransferPhase};
 use crate::kv::ShardKv;
 use crate::moves::Stand;
 use crate::rows::{Home, RowKey, TABLE_PREFIX_BYTES, Table};
@@ -119,7 +119,7 @@ impl Cutter<'_> {
         // Once sealed, the new owner is told so by the cap of rounds: from then on it asks for the last piece, whatever
         // remains, and does not send clients back here.
         if self.moving.sealed {
-            next.rounds = u32::MAX;
+            next.rounds = ROUNDS_SEALED;
         }
         let last = self.moving.sealed && remaining == 0;
         let remaining = remaining.max(self.expected());

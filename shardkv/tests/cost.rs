@@ -1,11 +1,11 @@
 //! What a write costs does not grow with what is there: neither with keys nor with sessions coming and going. Counted in
-//! rows read, not in time, so that it holds on any machine. Does not see what an engine pays to pass over deleted rows.
+//! rows read, not in time, so that it holds on any machine. What an engine pays to pass over deleted rows shows only in where a scan begins.
 
 mod world;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
-use flotilla_shardkv::api::command::{Kind, Write};
+use flotilla_shardkv::api::command::{Kind, Tick, Write};
 use flotilla_shardkv::api::op::Op;
 use flotilla_shardkv::api::{Code, Command, WriteId};
 use flotilla_shardkv::{Options, ShardKv};
@@ -18,6 +18,8 @@ use flotilla_types::{
 struct Counting {
     view: MemReader,
     rows: Cell<u64>,
+    /// Where the last scan began.
+    start: RefCell<Vec<u8>>,
 }
 
 impl Reader for Counting {
@@ -27,6 +29,7 @@ impl Reader for Counting {
     }
 
     fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Rows<'a> {
+        self.start.replace(start.to_vec());
         let rows = self.view.scan(start, end);
         Box::new(rows.inspect(|_| self.rows.set(self.rows.get() + 1)))
     }
@@ -34,7 +37,12 @@ impl Reader for Counting {
 
 // Applies commands as one round; gives how many rows were read.
 fn round(kv: &mut ShardKv, engine: &MemEngine, kinds: impl Iterator<Item = Kind>) -> u64 {
-    let view = Counting { view: engine.view(), rows: Cell::new(0) };
+    watched(kv, engine, kinds).0
+}
+
+// The same, and where the last scan began.
+fn watched(kv: &mut ShardKv, engine: &MemEngine, kinds: impl Iterator<Item = Kind>) -> (u64, Vec<u8>) {
+    let view = Counting { view: engine.view(), rows: Cell::new(0), start: RefCell::default() };
     let mut txn = Txn::new(&view);
     for kind in kinds {
         let response = kv.apply(&mut txn, Command { kind: Some(kind) }).expect("memory does not fail");
@@ -42,10 +50,10 @@ fn round(kv: &mut ShardKv, engine: &MemEngine, kinds: impl Iterator<Item = Kind>
     }
     kv.end_round(&mut txn);
     let batch = txn.into_batch();
-    let rows = view.rows.get();
+    let seen = (view.rows.get(), view.start.take());
     drop(view);
     engine.write(batch).expect("memory does not fail");
-    rows
+    seen
 }
 
 // A hundred clients that write once.
@@ -72,4 +80,22 @@ fn a_write_reads_a_few_rows_however_many_there_are() {
     let late: u64 = (190..200).map(|index| round(&mut kv, &engine, writes(index))).sum();
     assert_eq!(early, 2 * 1000, "the key and the session");
     assert!(late <= 6 * 1000, "and now and then the oldest sessions: {late} rows for 1000 writes");
+}
+
+#[test]
+fn expiry_goes_on_behind_what_it_has_removed() {
+    let mut options = Options::new(GroupId(1), ConfigNum(1), 1);
+    options.limits.expire_keys_max = 2;
+    let engine = MemEngine::default();
+    let mut kv = ShardKv::open(&options, &engine.view()).expect("an empty engine opens");
+    round(&mut kv, &engine, std::iter::once(Kind::Adopt(ShardConfig { num: 1, shards: vec![1] })));
+    let fleeting = (1..=6u8).map(|key| {
+        let id = Some(WriteId { client: key.into(), lane: 0, seq: 1, issued_at_ms: 1_000_000 });
+        let op = Some(Op { kind: Some(world::put(&[key], b"value", 100 + u64::from(key))) });
+        Kind::Write(Write { shard: 0, id, op, now_ms: 1_000_000 })
+    });
+    round(&mut kv, &engine, fleeting);
+    let expire = || std::iter::once(Kind::Expire(Tick { shard: 0, now_ms: 1_001_000 }));
+    let starts = [(); 3].map(|()| watched(&mut kv, &engine, expire()).1);
+    assert!(starts.is_sorted_by(|one, next| one < next), "{starts:?}");
 }

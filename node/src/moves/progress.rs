@@ -90,14 +90,11 @@ impl Moves {
     /// A piece is asked for. `seal`: the old owner is being asked to stop serving, the pause begins.
     pub fn asking(&self, key: Key, from: GroupId, seal: bool, now_ms: u64) {
         let mut entries = self.entries.lock();
-        let entry = entries.entry(key).or_insert_with(|| Entry::new(key, now_ms));
+        let entry = entry(&mut entries, key, now_ms);
         entry.progress.from = from.get();
         if seal {
             entry.sealing.get_or_insert_with(Instant::now);
             SEALING.clone_into(&mut entry.progress.step);
-        }
-        if entries.len() > REMEMBERED_MAX {
-            entries.pop_first();
         }
     }
 
@@ -112,7 +109,7 @@ impl Moves {
         entry.failures = 0;
         entry.complete = chunk.last.is_some();
         // The old owner may have found that too much remains.
-        entry.sealing = entry.sealing.filter(|_| is_sealed(chunk));
+        entry.sealing = entry.sealing.filter(|_| chunk.is_sealed());
         if entry.sealing.is_none() {
             step(chunk).clone_into(&mut entry.progress.step);
         }
@@ -149,7 +146,7 @@ impl Moves {
     /// An attempt came to nothing.
     pub fn failed(&self, key: Key, error: &str, now_ms: u64) {
         let mut entries = self.entries.lock();
-        let entry = entries.entry(key).or_insert_with(|| Entry::new(key, now_ms));
+        let entry = entry(&mut entries, key, now_ms);
         entry.progress.retries = entry.progress.retries.saturating_add(1);
         entry.failures = entry.failures.saturating_add(1);
         error.clone_into(&mut entry.progress.last_error);
@@ -178,9 +175,15 @@ impl Moves {
     }
 }
 
-/// Whether the old owner had stopped serving when it cut this piece.
-pub fn is_sealed(chunk: &Chunk) -> bool {
-    chunk.last.is_some() || chunk.next.as_ref().is_some_and(|next| next.rounds == u32::MAX)
+/// A move's entry; a new one, if need be, in place of the oldest.
+fn entry(entries: &mut BTreeMap<Key, Entry>, key: Key, now_ms: u64) -> &mut Entry {
+    if entries.len() >= REMEMBERED_MAX
+        && !entries.contains_key(&key)
+        && let Some(oldest) = entries.keys().min_by_key(|key| key.config).copied()
+    {
+        entries.remove(&oldest);
+    }
+    entries.entry(key).or_insert_with(|| Entry::new(key, now_ms))
 }
 
 fn step(chunk: &Chunk) -> &'static str {
@@ -253,5 +256,7 @@ mod tests {
         assert_eq!(moves.of(GroupId(2), |_, _| true).len(), ENDED_MAX + 1);
         moves.forget(GroupId(2));
         assert_eq!(moves.of(GroupId(2), |_, _| true).len(), ENDED_MAX, "forgotten for good");
+        (0..2000).for_each(|config| moves.failed(Key { config: ConfigNum(config), ..KEY }, "no answer", 0));
+        assert_eq!(moves.of(GroupId(2), |_, _| true).len(), ENDED_MAX + REMEMBERED_MAX);
     }
 }

@@ -13,7 +13,6 @@ use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 
 use super::commands::Commands;
 use super::{leader_hint, propose_refusal};
-use crate::moves::is_sealed;
 
 impl Commands {
     /// The next piece. Any replica that has applied the adoption answers from what it has applied; the seal is the leader's.
@@ -39,7 +38,7 @@ impl Commands {
         };
         match answer {
             Some(TransferAnswer::Chunk(chunk)) => {
-                if is_sealed(&chunk) {
+                if chunk.is_sealed() {
                     self.replicas().node().brake.release(gid, ShardId(request.shard));
                 } else {
                     self.slow_down(gid, request);

@@ -17,6 +17,7 @@ pub use op::{Append, Batch, CompareAndSet, Delete, Get, Op, Put};
 pub use query::{Answer, Query, ScanPage, ScanRow};
 pub use reply::{Code, Hint, Reply};
 pub use status::{GroupStatus, MoveStatus, ShardPhase, ShardStatus};
+pub(crate) use transfer::ROUNDS_SEALED;
 pub use transfer::{
     BulkRows, Chunk, Expiring, Last, Row, RowKind, TransferAnswer, TransferCursor, TransferPhase,
 };

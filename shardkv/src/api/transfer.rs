@@ -139,6 +139,16 @@ pub struct Chunk {
     pub bulk: Option<BulkRows>,
 }
 
+impl Chunk {
+    /// Whether the old owner had stopped serving when it cut this piece.
+    pub fn is_sealed(&self) -> bool {
+        self.last.is_some() || self.next.as_ref().is_some_and(|next| next.rounds == ROUNDS_SEALED)
+    }
+}
+
+/// [`TransferCursor::rounds`] once the old owner has stopped serving: above every cap.
+pub(crate) const ROUNDS_SEALED: u32 = u32::MAX;
+
 /// What the old owner answers to `GetShardsData`.
 #[derive(Clone, PartialEq, Debug)]
 #[allow(clippy::large_enum_variant, reason = "there is one at a time, and mostly it is a piece")]
