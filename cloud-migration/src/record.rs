@@ -168,6 +168,9 @@ pub struct Group {
     /// It did not answer when it was to be thawed: it thaws by itself when its lease ends.
     #[prost(bool, tag = "13")]
     pub unreached: bool,
+    /// A node has begun its plan, so it has pinned it. Records of earlier versions do not say so: see [`Group::is_pinned`].
+    #[prost(bool, tag = "14")]
+    pub pinned: bool,
 }
 
 /// A group's acknowledgement of the freeze.
@@ -268,6 +271,16 @@ impl Group {
     /// Whether the freeze was acknowledged.
     pub fn is_frozen(&self) -> bool {
         self.ack.is_some()
+    }
+
+    /// Whether it can be dumped without being read-only.
+    pub fn is_pinned(&self) -> bool {
+        self.pinned || self.planned_all
+    }
+
+    /// Whether files of it have yet to be planned, dumped or sent.
+    pub fn has_work(&self) -> bool {
+        !self.planned_all || self.done < self.planned
     }
 
     /// The nodes that can still read what was pinned.

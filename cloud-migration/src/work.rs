@@ -57,14 +57,14 @@ fn set_up(record: &Record) -> Vec<Task> {
 
 fn dump(record: &Record) -> Vec<Task> {
     // Also where all files were made: who made them may have lost them, and they can be made again only now.
-    let assign = unassigned(record, |group| !group.planned_all || group.done < group.planned);
+    let assign = unassigned(record, Group::has_work);
     let totals = record.totals();
     let planned = record.groups.iter().all(|group| group.planned_all);
-    if !assign.is_empty() || !planned {
+    if !assign.is_empty() || !record.groups.iter().all(Group::is_pinned) {
         return assign;
     }
     let until = record.options.as_ref().map_or(FreezeUntil::Dumped, |options| options.freeze_until());
-    let complete = totals.files_dumped >= totals.files;
+    let complete = planned && totals.files_dumped >= totals.files;
     // The proof is taken right before the freeze may end, so that a thaw in the middle is seen.
     let due = until == FreezeUntil::Pinned || (until == FreezeUntil::Dumped && complete);
     let proofs = if due { proofs(record) } else { Vec::new() };
@@ -98,7 +98,7 @@ fn unassigned(record: &Record, has_work: impl Fn(&Group) -> bool) -> Vec<Task> {
 pub fn of_node(record: &Record, node: u64) -> impl Iterator<Item = &Group> {
     let works = matches!(record.state(), State::Dump | State::Upload);
     let own = record.groups.iter().filter(move |group| works && group.node == node);
-    own.filter(|group| !group.planned_all || group.done < group.planned)
+    own.filter(|group| group.has_work())
 }
 
 /// Whether a node may remove what it holds of this migration: nobody will ask for it again.

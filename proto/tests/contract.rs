@@ -246,6 +246,7 @@ fn record() -> migration::Record {
         nodes: vec![8],
         lost: vec![9],
         unreached: true,
+        pinned: true,
     };
     migration::Record {
         id: 1,

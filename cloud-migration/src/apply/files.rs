@@ -51,7 +51,7 @@ pub(super) fn check_assigned(record: &Record, gid: u64, assignment: u64) -> Resu
     Err(Refusal::new(Why::Fenced, message))
 }
 
-/// Files of a group are cut. Repeated, it changes nothing: `from` says where the plan stood.
+/// Files of a group are cut. Repeated, it changes nothing: `from` says where the plan stood. Without files it only says that the group is pinned.
 pub(super) fn planned(
     book: &mut impl Book,
     command: &Command,
@@ -78,7 +78,7 @@ pub(super) fn planned(
     record.totals = Some(totals);
     let group = freeze::group_mut(&mut record, plan.gid)?;
     group.planned += u32::try_from(plan.files.len()).unwrap_or(u32::MAX);
-    group.planned_all = plan.last;
+    (group.pinned, group.planned_all) = (true, plan.last);
     save(book, record, now_ms);
     Ok(done)
 }

@@ -127,7 +127,9 @@ fn is_due(record: &Record) -> bool {
     let dumped = planned && totals.files_dumped >= totals.files;
     state.is_terminal()
         || match until {
-            FreezeUntil::Pinned => state >= State::Dump && planned && proven,
+            FreezeUntil::Pinned => {
+                state >= State::Dump && record.groups.iter().all(Group::is_pinned) && proven
+            }
             // Not only in upload: that begins with a request to the store, for which writers are not to wait.
             FreezeUntil::Dumped => state >= State::Upload || state == State::Dump && dumped && proven,
             FreezeUntil::Uploaded => state >= State::Upload && totals.files_done == totals.files && proven,

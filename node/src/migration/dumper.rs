@@ -116,6 +116,11 @@ pub struct Dumper<'n> {
     pub carrier: &'n Carrier,
 }
 
+/// Pins the group, as [`Dumper::pin`], on this node.
+pub async fn pin(replicas: &Replicas, record: &Record, gid: GroupId) -> Result<(), DumpTrouble> {
+    Dumper { replicas, carrier: &replicas.node().carrier }.pin(record, gid).await.map(drop)
+}
+
 /// The group's plan, as [`Dumper::plan`], on this node.
 pub async fn plan(
     replicas: &Replicas,

@@ -59,7 +59,7 @@ impl Known {
     fn interval(&self) -> Duration {
         let begins = |record: &Record| match record.state() {
             State::Init | State::Setup => true,
-            State::Dump => record.groups.iter().any(|group| !group.planned_all),
+            State::Dump => record.groups.iter().any(|group| !group.is_pinned()),
             _ => false,
         };
         if self.records.values().any(begins) { HASTY_INTERVAL } else { ASK_INTERVAL }

@@ -282,7 +282,7 @@ impl Carrying {
         }
         let own = self.files().await?;
         match record.state() {
-            State::Dump => self.dump(&record, own.into_iter()).await,
+            State::Dump => self.dump(&record, &own).await,
             State::Upload => self.send(&record, own).await,
             _ => {
                 let _ = timeout(LOOK_INTERVAL, known.changed()).await;
@@ -302,6 +302,13 @@ impl Carrying {
 
     async fn plan(&self, record: &Record) -> Result<(), Trouble> {
         let (_, gid, _) = self.piece;
+        let until = record.options.clone().unwrap_or_default().freeze_until();
+        if until == FreezeUntil::Pinned && record.group(gid).is_some_and(|group| !group.is_pinned()) {
+            // To cut large shards is to read them, and writers are not to wait for that.
+            let pinned = dumper::pin(&self.replicas, record, GroupId(gid)).await;
+            pinned.map_err(|trouble| self.hopeless(&trouble, record))?;
+            self.propose(Kind::FilesPlanned(FilesPlanned { gid, ..FilesPlanned::default() })).await?;
+        }
         let plan = dumper::plan(&self.replicas, record, GroupId(gid), &self.stop).await;
         let plan = plan.map_err(|trouble| self.hopeless(&trouble, record))?;
         let from = record.group(gid).map_or(0, |group| group.planned as usize);
@@ -325,20 +332,21 @@ impl Carrying {
 
     /// Makes the group's files as far as they are not here. Also those that another node had made, or this one on another disk: once
     /// the group is thawed it is too late.
-    async fn dump(&self, record: &Record, files: impl Iterator<Item = File>) -> Result<(), Trouble> {
+    async fn dump(&self, record: &Record, files: &[File]) -> Result<(), Trouble> {
         let carrier = &self.replicas.node().carrier;
         let is_here = |file: &File| {
             file.dumped
                 .as_ref()
                 .is_some_and(|dumped| carrier.has(record.dump_id(), file.index, dumped.length))
         };
-        let missing: Vec<File> = files.filter(|file| !is_here(file)).collect();
-        let making: Vec<BoxFuture<'_, Result<(), Trouble>>> = missing
+        let making: Vec<BoxFuture<'_, Result<(), Trouble>>> = files
             .iter()
+            .filter(|file| !is_here(file))
             .map(|file| -> BoxFuture<'_, Result<(), Trouble>> { Box::pin(self.make(record, file)) })
             .collect();
         stream::iter(making).buffer_unordered(DUMPS_AT_A_TIME).try_collect::<()>().await?;
-        self.heard(|record| record.state() != State::Dump).await;
+        // Others may take hours yet, and to ask for the files again is to ask the controller for those of all groups.
+        while !self.heard(|record| record.state() != State::Dump).await && files.iter().all(is_here) {}
         Ok(())
     }
 
@@ -399,12 +407,12 @@ impl Carrying {
         Ok(())
     }
 
-    /// Waits until this node has heard what it said itself; not for ever.
-    async fn heard(&self, is_heard: impl Fn(&Record) -> bool) {
+    /// Waits until this node has heard what it said itself; not for ever. False: the time was up first.
+    async fn heard(&self, is_heard: impl Fn(&Record) -> bool) -> bool {
         let id = self.piece.0;
         let mut known = self.replicas.node().jobs.watch();
         let heard = known.wait_for(|known| known.records.get(&id).is_none_or(&is_heard));
-        let _ = timeout(LOOK_INTERVAL, heard).await;
+        timeout(LOOK_INTERVAL, heard).await.is_ok()
     }
 }
 

@@ -25,7 +25,9 @@ use crate::migration::restore;
 use crate::replicas::{Replicas, chain};
 
 /// How many bytes of rows are counted in one answer.
-const PAGE_BYTES: usize = 64 << 20;
+const PAGE_BYTES: usize = 16 << 20;
+/// To read a row takes as long as to read so many bytes more. An answer must come in time, also while all groups count.
+const ROW_BYTES: usize = 256;
 /// How many restores this node drives at a time. Each has its own way to a store and a manifest in memory, goes on if nobody listens,
 /// and anybody may ask for one.
 const RUNS_MAX: usize = 8;
@@ -158,7 +160,7 @@ fn count(machine: &ShardKv, rows: &dyn Reader, page: Page) -> Result<(Sums, Opti
             if bytes >= PAGE_BYTES {
                 return Ok((sums, Some(Page { shard, from: row.position().into() })));
             }
-            bytes += row.key.len() + row.value.len();
+            bytes += ROW_BYTES + row.key.len() + row.value.len();
             sums.add_row(dumper::borrowed(&row));
         }
     }

@@ -113,6 +113,31 @@ async fn an_upload_that_nobody_recorded_goes_in_the_end() {
     stage.assert_tidy("second").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_that_has_lost_an_object_is_not_done() {
+    let Some(stage) = Stage::new().await else { return };
+    let (url, credentials_file) = (stage.store.url("robbed"), Some(stage.store.keys().into()));
+    let target = Target::open(&Location { url, credentials_file, external_id: None }, Patience::default());
+    let target = target.expect("the keys are right");
+    // Some seconds for each file, one after the other.
+    stage.start("robbed", &["--upload-bytes-per-second=300000", "--parallel-parts=1"]).await;
+    let sent = |status: &Value| status["files_done"].as_u64().unwrap_or(0);
+    let mut gone = 0;
+    stage.until("a file is sent", |status| sent(status) > 0).await;
+    for object in target.objects("").await.expect("the store lists") {
+        target.delete(&object.key).await.expect("the store deletes");
+        gone += 1;
+    }
+    assert!(gone > 1, "the plan and a file");
+    let over = stage.over().await;
+    assert_eq!(
+        (&over["state"], &over["error"]["code"]),
+        (&"error".into(), &"object_missing".into()),
+        "{over}"
+    );
+    assert!(!target.has_manifest().await.expect("the store answers"));
+}
+
 /// Scenarios 7 and 8: whoever drives it, or dumps or sends a group, dies in every state; it goes on.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_death_does_not_end_it() {

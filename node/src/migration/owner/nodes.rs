@@ -19,7 +19,7 @@ use super::perform::{Outcome, Owner, failure};
 use super::stall::Stalls;
 
 /// Once writes go on, whoever has what is left to send is waited for this many times longer.
-pub(super) const ALONE_TIMES: u64 = 30;
+const ALONE_TIMES: u64 = 30;
 
 impl Owner {
     /// What a node says of its work; none if it does not answer.
@@ -84,7 +84,7 @@ impl Nodes {
         }
         let patience =
             Duration::from_millis(record.options.clone().unwrap_or_default().filled().node_timeout_ms);
-        for group in record.groups.iter().filter(|group| has_work(group)) {
+        for group in record.groups.iter().filter(|group| group.node != 0 && group.has_work()) {
             let now = Instant::now();
             let since = *self.heard.lock().entry(group.node).or_insert(now);
             let (owner, heard, record, group) =
@@ -103,10 +103,6 @@ impl Nodes {
             });
         }
     }
-}
-
-fn has_work(group: &Group) -> bool {
-    group.node != 0 && (!group.planned_all || group.done < group.planned)
 }
 
 impl Owner {

@@ -246,7 +246,7 @@ impl Owner {
             Err(error) => return error.into(),
         };
         let manifest = match Manifest::of(record, &files) {
-            Ok(manifest) => manifest.to_json(),
+            Ok(manifest) => manifest,
             Err(error) => return Outcome::Fail(failure("manifest", record, error.to_string(), false)),
         };
         let put = async {
@@ -258,11 +258,19 @@ impl Owner {
                 }
             }
             let target = target::open(&self.replicas, record)?;
-            target.put_manifest(&manifest).await?;
+            // The first of them may have been sent hours ago.
+            target.look(&manifest).await?;
+            target.put_manifest(&manifest.to_json()).await?;
             target.acknowledge().await
         };
         match put.await {
             Ok(()) => self.advance(State::Done).await,
+            Err(error @ (BackupError::NotFound { .. } | BackupError::Replaced { .. })) => {
+                let message = format!(
+                    "what was uploaded is not there any more ({error}): see who else removes or writes objects there, then retry"
+                );
+                Outcome::Fail(failure(error.code(), record, message, true))
+            }
             Err(error) => self.at_target(record, &error, waited),
         }
     }

@@ -10,8 +10,8 @@ use flotilla_types::limits::VALUE_BYTES_MAX;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::nodes::ALONE_TIMES;
-
+/// A node that answers may stand still so many times longer than one may be silent.
+const STALL_TIMES: u64 = 30;
 /// To plan, a node reads its large shards, at least so fast, and nothing shows it. Its other groups may have to wait for that.
 const PLAN_BYTES_PER_SECOND: u64 = 10_000_000;
 
@@ -54,7 +54,7 @@ fn patience(record: &Record, plans: bool, work: &WorkResponse) -> Duration {
     let planning = if plans { held / PLAN_BYTES_PER_SECOND } else { 0 };
     // Under a limit, one large row is followed by a long rest.
     let resting = (VALUE_BYTES_MAX as u64).checked_div(options.dump_bytes_per_second).unwrap_or(0);
-    Duration::from_millis(options.node_timeout_ms.saturating_mul(ALONE_TIMES))
+    Duration::from_millis(options.node_timeout_ms.saturating_mul(STALL_TIMES))
         + Duration::from_secs(planning + resting)
 }
 
