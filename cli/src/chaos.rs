@@ -119,11 +119,12 @@ pub async fn run(common: &Common, args: ChaosArgs) -> Result<()> {
         outcome = Box::pin(flotilla_chaos::run(&options, &able)) => outcome?,
         signal = signals.next() => return Err(exit::no(format!("{signal}: everything was cleaned up, there is no verdict"))),
     };
+    let undone = undone(&args, &options, &able, &outcome);
+    tell(common, &options, &outcome, &undone)?;
+    // Only now: it takes the whole record into memory, and may fail.
     if let Some(path) = &args.report {
         report::draw(&outcome.record, path)?;
     }
-    let undone = undone(&args, &options, &able, &outcome);
-    tell(common, &options, &outcome, &undone)?;
     verdict(common, &args, &outcome)
 }
 

@@ -29,6 +29,8 @@ use crate::{duration, exit};
 const QUESTION_MAX: Duration = Duration::from_secs(3);
 /// Endpoints, then controllers that they name, then nodes of the directory: rounds that share the deadline.
 const ROUNDS: u32 = 3;
+/// A node reads its rows for a digest at least so fast.
+const DIGEST_BYTES_PER_SECOND: u64 = 5_000_000;
 
 /// One node, as seen from here.
 #[derive(Clone, Debug)]
@@ -135,10 +137,11 @@ impl Prober {
         self.answer(node.get_status(GetStatusRequest { gid: None })).await
     }
 
-    /// The digest of a node's replica of a group.
-    pub async fn digest(&self, address: &str, gid: u64) -> Result<GetDigestResponse, String> {
+    /// The digest of a node's replica of a group, which has so many bytes: all of them are read for it.
+    pub async fn digest(&self, address: &str, gid: u64, bytes: u64) -> Result<GetDigestResponse, String> {
         let mut node = self.kv(address)?;
-        self.answer(node.get_digest(GetDigestRequest { gid })).await
+        let patience = self.question + Duration::from_secs(bytes / DIGEST_BYTES_PER_SECOND);
+        within(patience, node.get_digest(GetDigestRequest { gid })).await
     }
 
     async fn query(&self, address: &str) -> Result<QueryResponse, String> {
@@ -194,11 +197,18 @@ impl Prober {
     }
 
     async fn answer<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, String> {
-        match tokio::time::timeout(self.question, call).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(reason(&status)),
-            Err(_) => Err(format!("no answer within {}", duration::shown(self.question))),
-        }
+        within(self.question, call).await
+    }
+}
+
+async fn within<T>(
+    patience: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, String> {
+    match tokio::time::timeout(patience, call).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(reason(&status)),
+        Err(_) => Err(format!("no answer within {}", duration::shown(patience))),
     }
 }
 

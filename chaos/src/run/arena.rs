@@ -112,8 +112,12 @@ impl Arena {
         self.fleet.restart_with(node, variables)
     }
 
-    /// Starts every node that does not run, whatever became of it.
+    /// Starts every node that does not run, whatever became of it. None may have ended by itself unless a fault allows it.
     pub fn revive(&self) {
+        for (node, status) in self.fleet.fallen() {
+            let tail = self.fleet.node(node).map(|node| node.process.tail()).unwrap_or_default();
+            self.recorder.violation("I13", &format!("node {node} ended by itself: {status}\n{tail}"));
+        }
         for node in self.fleet.down() {
             if let Err(error) = self.start(node) {
                 self.recorder.violation("I13", &format!("node {node} cannot be started: {error:#}"));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use flotilla_checker::invariants::converged::{self, Wanted};
+use flotilla_checker::record::View;
 use flotilla_client::ClientError;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
 use flotilla_workload::{Load, Mix, Plan, Site, last_reads};
@@ -98,7 +99,11 @@ async fn converged(arena: &Arena, watcher: &Watcher) -> Result<(), Vec<String>> 
     let until = Instant::now() + arena.patience;
     loop {
         let missing = match wanted(arena).await {
-            Ok(wanted) => converged::missing(&watcher.views_with_digests().await, &wanted),
+            Ok(wanted) => {
+                let views = watcher.views_with_digests().await;
+                [converged::missing(&views, &wanted), views.iter().flat_map(without_digest).collect()]
+                    .concat()
+            }
             Err(error) => vec![format!("the controller does not answer: {error}")],
         };
         if missing.is_empty() {
@@ -109,6 +114,12 @@ async fn converged(arena: &Arena, watcher: &Watcher) -> Result<(), Vec<String>> 
         }
         sleep(LOOK).await;
     }
+}
+
+/// Replicas that all fail to tell their digests would look equal.
+fn without_digest(view: &View) -> impl Iterator<Item = String> {
+    let silent = view.replicas.iter().flatten().filter(|replica| replica.digest.is_none());
+    silent.map(|replica| format!("node {} tells no digest of group {}", view.node, replica.gid))
 }
 
 async fn wanted(arena: &Arena) -> Result<Wanted, ClientError> {

@@ -91,7 +91,7 @@ impl Nemesis<'_> {
                 }
             }
         }
-        self.check_fallen();
+        self.arena.revive();
         self.check_progress(&words).await;
         let (acks, took) = (self.load.acked() - acked, began.elapsed().as_secs_f64());
         (self.voice)(&format!("{:6.1} s: {}; {acks} acknowledged", took, words.join("; ")));
@@ -124,15 +124,6 @@ impl Nemesis<'_> {
         let words = format!("{} {:?} {}", fault.kind, fault.nodes, fault.detail);
         self.arena.recorder.put(Line::Fault(fault));
         words.trim_end().to_owned()
-    }
-
-    /// No node ends by itself unless a fault allows it.
-    fn check_fallen(&self) {
-        for (node, status) in self.arena.fleet.fallen() {
-            let tail = self.arena.fleet.node(node).map(|node| node.process.tail()).unwrap_or_default();
-            self.arena.recorder.violation("I13", &format!("node {node} ended by itself: {status}\n{tail}"));
-        }
-        self.arena.revive();
     }
 
     async fn check_progress(&self, words: &[String]) {

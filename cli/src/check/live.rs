@@ -5,16 +5,16 @@
 //! compared are digests taken at the same index. A pair that differs there settles the matter at once.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_proto::ctrl_v1::{Directory, GroupRecord};
+use flotilla_proto::ctrl_v1::GroupRecord;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::key_space;
 use crate::args::Common;
-use crate::probe::{self, Prober};
+use crate::probe::{self, Prober, View};
 use crate::progress::Progress;
 use crate::status::{group_name, groups};
 use crate::table::{self, table};
@@ -24,6 +24,8 @@ use crate::{exit, output};
 const ATTEMPTS: u32 = 25;
 /// The same, where a replica does not answer.
 const ATTEMPTS_AWAY: u32 = 3;
+/// Each round reads all rows of all replicas: none begins after so long.
+const ATTEMPTS_MAX: Duration = Duration::from_secs(30);
 /// The wait between two rounds.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(150);
 
@@ -32,6 +34,8 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(150);
 struct Replica {
     node: u64,
     address: String,
+    /// What it takes on disk.
+    bytes: u64,
     digests: BTreeMap<u64, u64>,
     trouble: Option<String>,
 }
@@ -58,7 +62,7 @@ pub async fn run(common: &Common) -> Result<()> {
     let progress = Progress::count(Some(groups(&view).count() as u64));
     for group in groups(&view) {
         progress.label(group_name(group.gid));
-        found.push((group.gid, examine(&prober, &view.directory, group).await));
+        found.push((group.gid, examine(&prober, &view, group).await));
         progress.advance(1);
     }
     drop(progress);
@@ -66,16 +70,24 @@ pub async fn run(common: &Common) -> Result<()> {
     show(common, &found, &problems)
 }
 
-async fn examine(prober: &Prober, directory: &Directory, group: &GroupRecord) -> (Verdict, Vec<Replica>) {
+async fn examine(prober: &Prober, view: &View, group: &GroupRecord) -> (Verdict, Vec<Replica>) {
+    let (directory, began) = (&view.directory, Instant::now());
+    let bytes = |node: u64| {
+        view.replicas(group.gid).find(|(at, _)| *at == node).map_or(0, |(_, one)| one.storage_bytes)
+    };
     let address = |node: u64| directory.node(node).map(|record| record.address.clone()).unwrap_or_default();
-    let replica = |node: u64| Replica { node, address: address(node), ..Replica::default() };
+    let replica =
+        |node: u64| Replica { node, address: address(node), bytes: bytes(node), ..Replica::default() };
     let mut replicas: Vec<_> = group.replicas.iter().map(|known| replica(known.node)).collect();
     let mut verdict = Verdict::Unknown("it has no replicas".to_owned());
     for attempt in 1..=ATTEMPTS {
         join_all(replicas.iter_mut().map(|replica| ask(prober, group.gid, replica))).await;
         verdict = compare(&replicas);
         let away = replicas.iter().any(|replica| replica.trouble.is_some());
-        if !matches!(verdict, Verdict::Unknown(_)) || (away && attempt >= ATTEMPTS_AWAY) {
+        if !matches!(verdict, Verdict::Unknown(_))
+            || (away && attempt >= ATTEMPTS_AWAY)
+            || began.elapsed() > ATTEMPTS_MAX
+        {
             break;
         }
         tokio::time::sleep(ATTEMPT_INTERVAL).await;
@@ -84,7 +96,7 @@ async fn examine(prober: &Prober, directory: &Directory, group: &GroupRecord) ->
 }
 
 async fn ask(prober: &Prober, gid: u64, replica: &mut Replica) {
-    replica.trouble = match prober.digest(&replica.address, gid).await {
+    replica.trouble = match prober.digest(&replica.address, gid, replica.bytes).await {
         Ok(answer) if answer.found => {
             replica.digests.insert(answer.applied, answer.digest);
             None
