@@ -96,15 +96,19 @@ async fn a_large_group_keeps_its_log_for_a_member_that_is_away_for_a_moment() {
     let away = leader % 3 + 1;
     cluster.caught_up(away, leader).await;
     let had = cluster.nodes[&away].group.status().last_log;
+    let dir = cluster.dir(away).join("data").join(common::replica(away).to_string());
+    let database = || std::fs::read(dir.join("CURRENT")).expect("it names the database");
+    let before = database();
     cluster.kill(away).await;
     write_rows(&cluster, "meanwhile", 100, 10).await;
     let group = cluster.nodes[&leader].group.clone();
     group.snapshot_now().await.expect("a snapshot");
-    assert!(group.status().purged <= had, "{:?}", group.status());
     cluster.start_node(away).await;
     cluster.caught_up(away, leader).await;
+    assert_eq!(database(), before, "it was sent a snapshot");
     eventually("the log goes without another write", || group.status().purged > had.map(|had| had + 70))
         .await;
+    drop(group);
     cluster.stop().await;
 }
 
