@@ -81,8 +81,21 @@ impl Target {
     /// Whether every file of the manifest is there with its length: what can be told without reading any, also of a copy that was
     /// made by other tools.
     pub async fn look(&self, manifest: &Manifest) -> Result<(), BackupError> {
-        let looks: Vec<_> =
-            manifest.files.iter().cloned().map(|file| async move { self.stat(&file).await }).collect();
+        self.look_at(manifest, false).await
+    }
+
+    /// The same of files that were sent here: they must have their ETags, too.
+    pub async fn look_at_sent(&self, manifest: &Manifest) -> Result<(), BackupError> {
+        self.look_at(manifest, true).await
+    }
+
+    async fn look_at(&self, manifest: &Manifest, with_etags: bool) -> Result<(), BackupError> {
+        let looks: Vec<_> = manifest
+            .files
+            .iter()
+            .cloned()
+            .map(|file| async move { self.stat(&file, with_etags).await })
+            .collect();
         let mut looks = futures::stream::iter(looks).buffered(LOOKS);
         while let Some(found) = looks.next().await {
             found?;
@@ -90,14 +103,16 @@ impl Target {
         Ok(())
     }
 
-    /// The ETag of a file that has the manifest's length.
-    async fn stat(&self, file: &ManifestFile) -> Result<String, BackupError> {
+    async fn stat(&self, file: &ManifestFile, with_etag: bool) -> Result<(), BackupError> {
         let stat = self.head(&file.key).await?;
         let stat = stat.ok_or_else(|| BackupError::NotFound { key: file.key.clone() })?;
-        if stat.length == file.length {
-            return Ok(stat.etag);
-        }
-        let what = format!("it has {} bytes, the manifest says {}", stat.length, file.length);
+        let what = if stat.length != file.length {
+            format!("it has {} bytes, the manifest says {}", stat.length, file.length)
+        } else if with_etag && stat.etag.trim_matches('"') != file.etag.trim_matches('"') {
+            format!("its ETag is {}, the manifest says {}", stat.etag, file.etag)
+        } else {
+            return Ok(());
+        };
         Err(BackupError::Replaced { key: file.key.clone(), what })
     }
 
@@ -109,10 +124,7 @@ impl Target {
     ) -> Result<Sums, BackupError> {
         let replaced = |what: String| Err(BackupError::Replaced { key: file.key.clone(), what });
         if !deep {
-            let etag = self.stat(file).await?;
-            if etag.trim_matches('"') != file.etag.trim_matches('"') {
-                return replaced(format!("its ETag is {etag}, the manifest says {}", file.etag));
-            }
+            self.stat(file, true).await?;
             return Ok(file.sums);
         }
         // ETags say how an object was sent; a copy in another bucket may have others. What was read is what counts.

@@ -20,7 +20,7 @@ pub struct Target {
 pub enum FreezeUntil {
     /// When every file is dumped.
     Dumped = 0,
-    /// When every group is pinned where it is dumped, and has planned: the dump reads from what was pinned.
+    /// When every group is pinned where it is dumped: the plan and the dump read from what was pinned.
     Pinned = 1,
     /// When every file is in the store.
     Uploaded = 2,

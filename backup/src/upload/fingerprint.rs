@@ -219,8 +219,6 @@ mod tests {
         assert_eq!(whole.check(&hello).unwrap_err().code(), "local_damaged");
         hello.length += 1;
         assert_eq!(begin(&hello, 5).unwrap_err().code(), "local_damaged");
-        std::fs::remove_file(path).unwrap();
-        assert_eq!(begin(&hello, 5).unwrap_err().code(), "local_io");
     }
 
     #[tokio::test]

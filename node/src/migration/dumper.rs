@@ -116,9 +116,11 @@ pub struct Dumper<'n> {
     pub carrier: &'n Carrier,
 }
 
-/// Pins the group, as [`Dumper::pin`], on this node.
-pub async fn pin(replicas: &Replicas, record: &Record, gid: GroupId) -> Result<(), DumpTrouble> {
-    Dumper { replicas, carrier: &replicas.node().carrier }.pin(record, gid).await.map(drop)
+/// Pins the group, as [`Dumper::pin`], on this node. Answers whether its plan will take a while: some shard is to be cut.
+pub async fn pin(replicas: &Replicas, record: &Record, gid: GroupId) -> Result<bool, DumpTrouble> {
+    let pin = Dumper { replicas, carrier: &replicas.node().carrier }.pin(record, gid).await?;
+    let file_bytes = record.options.clone().unwrap_or_default().filled().file_bytes;
+    Ok(pin.machine().exports().iter().any(|exported| exported.bytes > file_bytes))
 }
 
 /// The group's plan, as [`Dumper::plan`], on this node.

@@ -19,7 +19,7 @@ use crate::replicas::Replicas;
 
 /// The least time between two questions.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
-/// The same until every group is pinned and cut: writers wait for whoever hears late, and who hears too late can pin no more.
+/// The same until every group is pinned: writers wait for whoever hears late, and who hears too late can pin no more.
 const HASTY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a controller waits for news before it answers: so a node without a replica hears of a cancellation at once, and
 /// asks seldom while nothing happens.

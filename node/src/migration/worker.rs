@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::dumper::{self, DumpTrouble, Dumper};
+use super::dumper::{self, DumpTrouble};
 use super::jobs::Known;
 use super::reporter::{Reporter, Unreported};
 use super::sender::{SendTrouble, Sender};
@@ -30,6 +30,8 @@ use crate::replicas::Replicas;
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long work that came to nothing waits.
 const PAUSE: Duration = Duration::from_millis(500);
+/// Before a long dump the other replicas have so long to pin, too. Nobody waits for their word: one of them may be dead.
+const OTHERS_PIN: Duration = Duration::from_millis(100);
 /// Files of a group that are made at a time: while one reaches the disk and the record, the next is read and packed.
 const DUMPS_AT_A_TIME: usize = 2;
 /// How often a store that fails is tried again, with a pause between, while nothing arrives: beyond what each request tries by itself.
@@ -71,9 +73,8 @@ fn pin(replicas: &Replicas, known: &Known, pinned: &mut BTreeSet<(u64, u64)>) {
             }
             let (replicas, record) = (replicas.clone(), record.clone());
             replicas.node().env.spawner.clone().spawn(async move {
-                let dumper = Dumper { replicas: &replicas, carrier: &replicas.node().carrier };
-                if let Err(trouble) = dumper.pin(&record, GroupId(gid)).await {
-                    tracing::debug!(migration = record.id, gid, %trouble, "not pinned here");
+                if let Err(trouble) = dumper::pin(&replicas, &record, GroupId(gid)).await {
+                    info!(migration = record.id, gid, %trouble, "not pinned here: this node cannot stand in for another");
                 }
             });
         }
@@ -304,10 +305,12 @@ impl Carrying {
         let (_, gid, _) = self.piece;
         let until = record.options.clone().unwrap_or_default().freeze_until();
         if until == FreezeUntil::Pinned && record.group(gid).is_some_and(|group| !group.is_pinned()) {
-            // To cut large shards is to read them, and writers are not to wait for that.
             let pinned = dumper::pin(&self.replicas, record, GroupId(gid)).await;
-            pinned.map_err(|trouble| self.hopeless(&trouble, record))?;
-            self.propose(Kind::FilesPlanned(FilesPlanned { gid, ..FilesPlanned::default() })).await?;
+            // To cut large shards is to read them, and writers are not to wait for that.
+            if pinned.map_err(|trouble| self.hopeless(&trouble, record))? {
+                sleep(OTHERS_PIN).await;
+                self.propose(Kind::FilesPlanned(FilesPlanned { gid, ..FilesPlanned::default() })).await?;
+            }
         }
         let plan = dumper::plan(&self.replicas, record, GroupId(gid), &self.stop).await;
         let plan = plan.map_err(|trouble| self.hopeless(&trouble, record))?;

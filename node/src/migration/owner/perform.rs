@@ -259,7 +259,7 @@ impl Owner {
             }
             let target = target::open(&self.replicas, record)?;
             // The first of them may have been sent hours ago.
-            target.look(&manifest).await?;
+            target.look_at_sent(&manifest).await?;
             target.put_manifest(&manifest.to_json()).await?;
             target.acknowledge().await
         };

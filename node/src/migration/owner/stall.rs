@@ -18,9 +18,9 @@ const PLAN_BYTES_PER_SECOND: u64 = 10_000_000;
 /// How far the dump of a group is: its assignment and files made; and of its node, groups to plan and all bytes dumped.
 type Mark = (u32, u32, usize, u64);
 
-/// Since when the dump of each group has stood where it is; cheap to clone.
+/// Since when the dump of each group has stood where it is, and how long it may; cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct Stalls(Arc<Mutex<BTreeMap<u64, (Mark, Instant)>>>);
+pub(super) struct Stalls(Arc<Mutex<BTreeMap<u64, (Mark, Instant, Duration)>>>);
 
 impl Stalls {
     /// Takes note of what a group's node says. If it has dumped nothing for too long, says so in words.
@@ -32,13 +32,16 @@ impl Stalls {
             return None;
         }
         let to_plan = record.groups.iter().filter(|other| other.node == node && !other.planned_all).count();
-        let now = ((group.assignment, group.dumped, to_plan, work.bytes_dumped), Instant::now());
+        let now =
+            ((group.assignment, group.dumped, to_plan, work.bytes_dumped), Instant::now(), Duration::ZERO);
         let seen = stalls.entry(gid).or_insert(now);
         if seen.0 != now.0 {
             *seen = now;
         }
         let stood = seen.1.elapsed();
-        (stood > patience(record, to_plan > 0, work)).then(|| {
+        // Shards may leave the node after the thaw; what it has pinned stays as large.
+        seen.2 = seen.2.max(patience(record, to_plan > 0, work));
+        (stood > seen.2).then(|| {
             format!(
                 "node {node} answers, but has dumped nothing of group {gid} for {} s: see its log, its disk, and whether it reaches the \
                  controller, then retry; a longer --node-timeout-ms gives it more",

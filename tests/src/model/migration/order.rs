@@ -47,6 +47,8 @@ pub enum What {
     Assign(usize, u64, u32),
     /// A group's file is cut.
     Planned(usize),
+    /// Of a group whose plan takes a while.
+    Pinned(usize),
     /// A file is made, and holds this write counter.
     Dumped(u32, u8),
     /// A file is in the store.
@@ -89,6 +91,9 @@ impl Order {
             What::Fail => Kind::Fail(failure("timeout")),
             What::Assign(group, node, after) => Kind::Assign(Assign { gid: gid(group), node, after }),
             What::Planned(group) => Kind::FilesPlanned(plan(group)),
+            What::Pinned(group) => {
+                Kind::FilesPlanned(FilesPlanned { gid: gid(group), ..FilesPlanned::default() })
+            }
             What::Dumped(file, counter) => Kind::FileDumped(FileDumped { file, dumped: Some(made(counter)) }),
             What::Sent(file) => Kind::FileDone(FileDone { file, etag: "e".to_owned() }),
             What::Broken(group) => {
@@ -214,6 +219,7 @@ pub(super) fn can_still_act(record: &Record, desk: &Desk, order: Order) -> bool 
         What::Proven(at) => !group(at).proven,
         What::Assign(at, _, after) => group(at).assignment <= after,
         What::Planned(at) => assigned(at) && !group(at).planned_all,
+        What::Pinned(at) => assigned(at) && !group(at).is_pinned(),
         What::Broken(at) => assigned(at),
         What::Dumped(index, _) => file(index).is_none_or(|file| file.dumped.is_none()),
         What::Sent(index) => file(index).is_none_or(|file| file.etag.is_empty()),

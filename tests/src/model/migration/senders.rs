@@ -130,6 +130,7 @@ impl Migration {
             messages.extend(over.then(|| order(What::Broken(at))));
             return;
         };
+        messages.extend((self.until == FreezeUntil::Pinned).then(|| order(What::Pinned(at))));
         messages.push(order(What::Planned(at)));
         let Some(file) = world.desk.file_of(record.id, at) else { return };
         let counter = if self.omits(Omission::DumpsLate) { world.groups[at].counter } else { pinned };
