@@ -9,7 +9,7 @@
 //! Pins are in memory, their files among the unfinished things of their replica: both go with the process. So all that a crash
 //! leaves behind is in one directory, under the id of the migration that may still want it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,8 +31,8 @@ struct Inner {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     pins: Mutex<BTreeMap<(u64, GroupId), Arc<Pin<ShardKv>>>>,
-    /// Held while a folder is made: whoever finds it there relies on it.
-    making: Mutex<()>,
+    /// Held while a folder is made: whoever finds it there relies on it. Inside, the migrations that get none any more.
+    making: Mutex<BTreeSet<u64>>,
     /// The rate of the newest migration that was dumped.
     pace: Mutex<(u64, Pace)>,
 }
@@ -93,11 +93,19 @@ impl Carrier {
         self.path(id, index).with_extension(UNFINISHED)
     }
 
+    /// A migration is over: work that has yet to notice must not make its folder again, when that is said to be gone.
+    pub(super) fn close(&self, id: u64) {
+        blocking(|| self.0.making.lock().insert(id));
+    }
+
     /// Makes the folder of a migration, for this user alone, so that a power cut does not take it back.
     pub(super) fn make_folder(&self, id: u64) -> io::Result<()> {
         let (files, folder) = (self.files(), self.folder(id));
         blocking(|| {
-            let _alone = self.0.making.lock();
+            let closed = self.0.making.lock();
+            if closed.contains(&id) {
+                return Err(io::Error::other("the migration is over"));
+            }
             if files.is_dir(&folder) {
                 return Ok(());
             }
@@ -183,7 +191,6 @@ impl LocalFile for Whole {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::fs;
 
     use flotilla_raft_store::{DataEngine, DirEntry, Lock, LogEngine, RocksDisk, RocksOptions, SystemFiles};

@@ -128,6 +128,8 @@ fn assign(
 async fn tidy(replicas: &Replicas, known: &Known) {
     let local = replicas.node();
     let node = local.options.node.get();
+    let owed = known.records.values().filter(|record| record.owes(Undo::Local, node));
+    owed.map(Record::dump_id).filter(|id| known.is_over(*id)).for_each(|id| local.carrier.close(id));
     let held = local.carrier.local().unwrap_or_default();
     for id in held.into_iter().filter(|id| known.is_over(*id)) {
         let carrier = local.carrier.clone();

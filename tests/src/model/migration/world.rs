@@ -163,7 +163,10 @@ fn of_record(record: &Record, desk: &Desk) -> u64 {
     let yes = |set: bool| u64::from(set);
     let group = |at: usize| {
         let group = record.group(gid(at)).cloned().unwrap_or_default();
-        let known = yes(group.ack.is_some()) + yes(group.proven) + u64::from(group.assignment) * 4;
+        let known = yes(group.ack.is_some())
+            + yes(group.proven)
+            + yes(group.pinned)
+            + u64::from(group.assignment) * 4;
         known + group.lost.len() as u64 * 8 + u64::from(group.planned + group.dumped + group.done)
     };
     let freeze = record.freeze.unwrap_or_default();
