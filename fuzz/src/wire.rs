@@ -105,6 +105,8 @@ pub const MESSAGES: &[Kind] = &[
     of::<raft_v1::SnapshotReply>(),
     of::<raft_v1::Heartbeats>(),
     of::<raft_v1::HeartbeatReplies>(),
+    of::<restore_v1::ReadFileRequest>(),
+    of::<restore_v1::Beat>(),
 ];
 
 const fn of<T: Wire + PartialEq + std::fmt::Debug>() -> Kind {

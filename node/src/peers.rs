@@ -139,6 +139,14 @@ impl Peer {
     ) -> Result<restore_v1::StepResponse, Status> {
         self.restores.step(stamp(request, Some(self.cluster))).await.map(tonic::Response::into_inner)
     }
+
+    /// Has its node read a file of a restore.
+    pub async fn read_file(
+        mut self,
+        request: restore_v1::ReadFileRequest,
+    ) -> Result<tonic::Streaming<restore_v1::Beat>, Status> {
+        self.restores.read_file(stamp(request, Some(self.cluster))).await.map(tonic::Response::into_inner)
+    }
 }
 
 impl Peers {
@@ -160,7 +168,13 @@ impl Peers {
         addresses
     }
 
-    fn peer(&self, address: &str) -> Result<Peer, Failure> {
+    /// The address at which a group last answered in its own name, unless it has failed to since.
+    pub fn favourite(&self, gid: GroupId) -> Option<String> {
+        self.favourites.lock().get(&gid).cloned()
+    }
+
+    /// The node at an address.
+    pub fn peer(&self, address: &str) -> Result<Peer, Failure> {
         let service = self.env.network.connect(address, Lane::Bulk);
         let service = service.map_err(|error| Failure(error.to_string()))?;
         let freezes = FreezeServiceClient::new(service.clone());

@@ -54,7 +54,11 @@ async fn restore_into(cluster: &Cluster, node: usize, manifest: &Manifest) -> Re
 async fn take_all(restore: &Restore, manifest: &Manifest, dump: &Dump) {
     for (index, file) in manifest.files.iter().enumerate() {
         let index = u32::try_from(index).expect("few");
-        restore.take(index, file, || pieces(dump, &file.key, usize::MAX)).await.expect("takes the file");
+        restore
+            .intake()
+            .take(index, file, || pieces(dump, &file.key, usize::MAX))
+            .await
+            .expect("takes the file");
     }
 }
 
@@ -95,7 +99,7 @@ async fn three_groups_come_back_as_five_with_other_shards() {
     assert!(matches!(refused.code(), Code::NotReady | Code::WrongLeader), "{refused:?}");
     // The first attempt breaks off in the middle of a file, before it is known to be whole.
     let file = &manifest.files[0];
-    let broken = restore.take(0, file, || pieces(&dump, &file.key, 2)).await;
+    let broken = restore.intake().take(0, file, || pieces(&dump, &file.key, 2)).await;
     assert!(matches!(broken, Err(RestoreError::Dump(BackupError::Cancelled))), "{broken:?}");
     let early = restore.verify().await;
     assert!(matches!(early, Err(RestoreError::Differs { .. })), "not all is there: {early:?}");

@@ -89,6 +89,12 @@ impl Proxy {
         self.counters.answers_max.send_replace(Some(bytes));
     }
 
+    /// Whether further answers wait.
+    pub fn is_holding(&self) -> bool {
+        let answered = self.counters.bytes_answered.load(Ordering::Relaxed);
+        self.counters.answers_max.borrow().is_some_and(|most| answered >= most)
+    }
+
     /// From now on everything passes at once.
     pub fn calm(&self) {
         self.counters.calm.store(true, Ordering::Relaxed);

@@ -22,7 +22,7 @@ pub struct RestoreArgs {
     /// s3://bucket/prefix, or the http address of a migration store
     #[arg(required_unless_present = "abandon")]
     url: Option<String>,
-    /// A file with the credentials, on the node that is asked; without it, that node's environment
+    /// A file with the credentials, on every node; without it, their environment. The node that is asked reads for those that have none
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<String>,
     /// What the migration store calls the dump

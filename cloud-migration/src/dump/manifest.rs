@@ -190,6 +190,22 @@ fn is_safe(key: &str) -> bool {
 }
 
 impl ManifestFile {
+    /// Its bytes, as they stand in a manifest.
+    pub fn to_json(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("a manifest is plain data")
+    }
+
+    /// Reads them, as those of a dump of so many shards.
+    pub fn from_json(bytes: &[u8], shards: u32) -> Result<Self, ManifestError> {
+        let file: Self =
+            serde_json::from_slice(bytes).map_err(|error| ManifestError::Unreadable(error.to_string()))?;
+        if !is_safe(&file.key) || file.shard >= shards {
+            let what = format!("{:?} leads out of the prefix, or is of none of {shards} shards", file.key);
+            return Err(ManifestError::Wrong(what));
+        }
+        Ok(file)
+    }
+
     fn of(file: &File) -> Result<Self, ManifestError> {
         let missing = || ManifestError::NotDumped(file.key.clone());
         let dumped = file.dumped.as_ref().ok_or_else(missing)?;

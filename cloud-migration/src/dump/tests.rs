@@ -170,6 +170,28 @@ fn block_starts(bytes: &[u8], blocks: usize) -> Vec<usize> {
 }
 
 #[test]
+fn a_file_that_travels_without_its_manifest_is_checked_by_itself() {
+    let (_, summary) = write(header(Codec::Zstd, 100), &some_rows(3));
+    let file = |key: &str| ManifestFile {
+        key: key.to_owned(),
+        gid: 1,
+        shard: 3,
+        start: Position::START,
+        end: None,
+        length: summary.length,
+        blake3: summary.blake3,
+        etag: String::new(),
+        raw_bytes: summary.raw_bytes,
+        sums: summary.sums,
+    };
+    assert_eq!(ManifestFile::from_json(&file("a/b").to_json(), 4), Ok(file("a/b")));
+    for (key, shards) in [("a/b", 3), ("a/b", 0), ("../b", 4)] {
+        let read = ManifestFile::from_json(&file(key).to_json(), shards);
+        assert!(matches!(read, Err(ManifestError::Wrong(_))), "{key} of {shards} shards: {read:?}");
+    }
+}
+
+#[test]
 fn a_newer_format_is_refused_as_such() {
     let (bytes, _) = write(header(Codec::Zstd, 500), &some_rows(3));
     let json = serde_json::to_vec(&FileHeader { format: FORMAT + 1, ..header(Codec::Zstd, 500) }).unwrap();

@@ -9,7 +9,7 @@ use flotilla_cloud_migration::{Failure, Record, State};
 use crate::replicas::Replicas;
 
 /// For somebody who waits for a word: one more try, and soon.
-const HASTE: Patience = Patience {
+pub const HASTE: Patience = Patience {
     idle: Duration::from_secs(10),
     retries: Retries { most: 1, first: Duration::from_millis(500), longest: Duration::from_secs(1) },
 };

@@ -7,14 +7,15 @@ use flotilla_cloud_migration::dump::Sums;
 use flotilla_proto::kv_v1::{Code, Command, Reply, command};
 use flotilla_proto::restore_v1::restore_service_server::RestoreService;
 use flotilla_proto::restore_v1::step_request::Step;
-use flotilla_proto::restore_v1::{Page, Progress, RunRequest, StepRequest, StepResponse};
+use flotilla_proto::restore_v1::{
+    Beat, Page, Progress, ReadFileRequest, RunRequest, StepRequest, StepResponse,
+};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::restore::{OpenRestore, RestoreRows, RestoreState};
+use flotilla_shardkv::api::restore::{OpenRestore, RestoreState};
 use flotilla_shardkv::api::{Answer, Query};
 use flotilla_types::{EngineError, GroupId, Reader, ShardId};
 use futures::{Stream, StreamExt};
-use prost::Message;
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -31,23 +32,31 @@ const ROW_BYTES: usize = 256;
 /// How many restores this node drives at a time. Each has its own way to a store and a manifest in memory, goes on if nobody listens,
 /// and anybody may ask for one.
 const RUNS_MAX: usize = 8;
+/// How many files it reads for others. Twice as many as a driver asks for, since they are large: those of one that died take a moment to end.
+const FILES_MAX: usize = restore::FILES_AT_A_TIME;
 
 /// The service.
 pub struct Restores {
     replicas: Replicas,
     runs: Arc<Semaphore>,
+    files: Arc<Semaphore>,
 }
 
 impl Restores {
     /// For the replicas of this node.
     pub fn new(replicas: Replicas) -> Self {
-        Self { replicas, runs: Arc::new(Semaphore::new(RUNS_MAX)) }
+        Self {
+            replicas,
+            runs: Arc::new(Semaphore::new(RUNS_MAX)),
+            files: Arc::new(Semaphore::new(FILES_MAX)),
+        }
     }
 }
 
 #[tonic::async_trait]
 impl RestoreService for Restores {
     type RunStream = Pin<Box<dyn Stream<Item = Result<Progress, Status>> + Send>>;
+    type ReadFileStream = Pin<Box<dyn Stream<Item = Result<Beat, Status>> + Send>>;
 
     async fn run(&self, request: Request<RunRequest>) -> Result<Response<Self::RunStream>, Status> {
         let request = request.into_inner();
@@ -69,6 +78,15 @@ impl RestoreService for Restores {
         };
         Ok(Response::new(take(&group, request).await.unwrap_or_else(refused)))
     }
+
+    async fn read_file(
+        &self,
+        request: Request<ReadFileRequest>,
+    ) -> Result<Response<Self::ReadFileStream>, Status> {
+        let busy = |_| Status::resource_exhausted(format!("this node reads {FILES_MAX} files already"));
+        let turn = self.files.clone().try_acquire_owned().map_err(busy)?;
+        Ok(Response::new(Box::pin(restore::read_file(self.replicas.clone(), request.into_inner(), turn))))
+    }
 }
 
 async fn take(group: &Group<ShardKv>, request: StepRequest) -> Result<StepResponse, Reply> {
@@ -76,11 +94,13 @@ async fn take(group: &Group<ShardKv>, request: StepRequest) -> Result<StepRespon
     let Some(step) = request.step else {
         return Err(Reply::refused(Code::Invalid, "a request without a step"));
     };
-    let kind = match step {
+    let command = match step {
         Step::Place(place) => return locate(group, restore, place.file, ShardId(place.shard)).await,
         Step::Sum(page) => return sum(group, restore, page).await,
         Step::Look(_) => return look(group, restore).await,
-        Step::Open(config) => command::Kind::OpenRestore(OpenRestore { restore, config }),
+        Step::Open(config) => {
+            Command { kind: Some(command::Kind::OpenRestore(OpenRestore { restore, config })) }
+        }
         Step::Rows(rows) => {
             if crc32c::crc32c(&rows) != request.crc32c {
                 return Err(Reply::refused(
@@ -88,12 +108,10 @@ async fn take(group: &Group<ShardKv>, request: StepRequest) -> Result<StepRespon
                     "rows of a restore arrived damaged: send them again",
                 ));
             }
-            let rows = RestoreRows::decode(rows);
-            let rows = rows.map_err(|error| Reply::refused(Code::Invalid, format!("rows: {error}")))?;
-            command::Kind::RestoreRows(RestoreRows { restore, ..rows })
+            restore::command_of(restore, rows)?
         }
     };
-    let reply = match group.propose_rows(Command { kind: Some(kind) }).await {
+    let reply = match group.propose_rows(command).await {
         Ok(response) => response.reply.unwrap_or_default(),
         Err(error) => propose_refusal(group.id().gid, error),
     };

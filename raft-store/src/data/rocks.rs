@@ -170,6 +170,9 @@ impl Drop for RocksData {
             let _ = carrier.join();
         }
         self.reclaimer.close();
+        if *self.loading.get_mut() {
+            self.log_tables.set_loading(false);
+        }
         self.memory.open.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -304,6 +307,7 @@ impl DataEngine for RocksData {
         if self.loading.swap(loading, Ordering::Relaxed) == loading {
             return;
         }
+        self.log_tables.set_loading(loading);
         let _outdated = self.rows.recent.write().arrived.take();
         if let Err(error) = blocking(|| tuning::merge_late(&self.rows.db, loading)) {
             tracing::warn!(%error, "cannot change how soon tables are merged: reads or a restore are slower");

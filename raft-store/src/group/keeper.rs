@@ -161,7 +161,7 @@ impl<M: Machine> Keeper<M> {
         let Retention { keep_after, cut_off } = retention::decide(&behind, sizes);
         if let Some(member) = cut_off {
             let next = "it needs a snapshot: look at its disk and network, and at snapshot-bytes-per-second";
-            tracing::warn!(replica = %self.links.own, %member, log_bytes = log, next, "a member takes less than clients write");
+            tracing::warn!(replica = %self.links.own, %member, log_bytes = log, log_bytes_max = sizes.log_max(), next, "a member takes less than clients write");
             self.links.laggards.cut_off(member);
         }
         keep_after

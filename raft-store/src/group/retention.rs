@@ -34,6 +34,13 @@ pub(crate) struct Sizes {
     pub snapshot_every: u64,
 }
 
+impl Sizes {
+    /// The most log that is kept for anybody.
+    pub fn log_max(self) -> u64 {
+        self.rows.saturating_add(self.snapshot_every.saturating_mul(SPARE_SNAPSHOTS))
+    }
+}
+
 /// What to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Retention {
@@ -44,7 +51,7 @@ pub(crate) struct Retention {
 }
 
 pub(crate) fn decide(behind: &[Behind], sizes: Sizes) -> Retention {
-    let is_full = sizes.log > sizes.rows.saturating_add(sizes.snapshot_every.saturating_mul(SPARE_SNAPSHOTS));
+    let is_full = sizes.log > sizes.log_max();
     let last = behind.iter().min_by_key(|behind| behind.has);
     let cut_off = last.filter(|_| is_full).map(|behind| behind.member);
     // The snapshot of a small group takes no longer than the log since the last one.

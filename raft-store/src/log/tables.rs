@@ -9,10 +9,12 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use flotilla_types::{WriteBatch, WriteOp};
 use parking_lot::Mutex;
+use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::keys::TABLE;
 use crate::unlink;
@@ -22,15 +24,30 @@ const DIR: &str = "tables";
 /// What is being written.
 const UNFINISHED: &str = "unfinished";
 const SUFFIX: &str = ".sst";
+/// Past the cache, disks take whole sectors only, from memory that begins at a multiple of their size. Few have larger ones.
+const SECTOR_BYTES: usize = 4096;
 
 /// Where the tables of a node's log are: known once the log is open. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct TablesPlace(Arc<Mutex<PathBuf>>);
+pub(crate) struct TablesPlace {
+    dir: Arc<Mutex<PathBuf>>,
+    /// How many databases take rows that no client can read yet.
+    loading: Arc<AtomicUsize>,
+}
 
 impl TablesPlace {
     /// Gives the table under this key another name as well; false: it is not there (yet).
     pub fn link(&self, key: &[u8], to: &Path) -> bool {
-        fs::hard_link(self.0.lock().join(file_name(key)), to).is_ok()
+        fs::hard_link(self.dir.lock().join(file_name(key)), to).is_ok()
+    }
+
+    /// A database begins or ends to take rows that no client can read yet. While any does, tables go to the disk past the system's cache:
+    /// to fill it was a sixth of what a restore cost. Those of a moving shard do not, as they are read in a moment.
+    pub fn set_loading(&self, loading: bool) {
+        match loading {
+            true => self.loading.fetch_add(1, Ordering::Relaxed),
+            false => self.loading.fetch_sub(1, Ordering::Relaxed),
+        };
     }
 }
 
@@ -38,6 +55,7 @@ impl TablesPlace {
 pub(crate) struct Tables {
     dir: PathBuf,
     fsync: bool,
+    loading: Arc<AtomicUsize>,
     /// Every table's key and how many bytes it has.
     bytes: Mutex<BTreeMap<Bytes, u64>>,
 }
@@ -60,8 +78,8 @@ impl Tables {
                 _ => fs::remove_file(file.path())?,
             }
         }
-        place.0.lock().clone_from(&dir);
-        Ok(Self { dir, fsync, bytes: Mutex::new(bytes) })
+        place.dir.lock().clone_from(&dir);
+        Ok(Self { dir, fsync, loading: place.loading.clone(), bytes: Mutex::new(bytes) })
     }
 
     /// The table under this key.
@@ -120,8 +138,16 @@ impl Tables {
     /// A file that has its name is whole, and never changes: a data database may have it, too.
     fn write(&self, key: &Bytes, table: &[u8]) -> io::Result<()> {
         let unfinished = self.dir.join(UNFINISHED);
-        let mut file = File::create(&unfinished)?;
-        file.write_all(table)?;
+        let is_loading = self.loading.load(Ordering::Relaxed) > 0;
+        let file = match is_loading.then(|| write_direct(&unfinished, table)) {
+            Some(Ok(file)) => file,
+            // Not every file system can. What else may have gone wrong is met here again.
+            Some(Err(_)) | None => {
+                let mut file = File::create(&unfinished)?;
+                file.write_all(table)?;
+                file
+            }
+        };
         if self.fsync {
             file.sync_all()?;
         }
@@ -141,6 +167,21 @@ impl Tables {
             }
         }
     }
+}
+
+/// Writes a file past the system's cache. It is not synced.
+fn write_direct(path: &Path, bytes: &[u8]) -> io::Result<File> {
+    let mut file = File::create(path)?;
+    fcntl_setfl(&file, OFlags::DIRECT)?;
+    let padded = bytes.len().next_multiple_of(SECTOR_BYTES);
+    let mut buffer: Vec<u8> = Vec::with_capacity(padded + SECTOR_BYTES);
+    let begin = buffer.as_ptr().addr().wrapping_neg() % SECTOR_BYTES;
+    buffer.resize(begin, 0);
+    buffer.extend_from_slice(bytes);
+    buffer.resize(begin + padded, 0);
+    file.write_all(&buffer[begin..])?;
+    file.set_len(bytes.len() as u64)?;
+    Ok(file)
 }
 
 /// Whether a row is a table.
@@ -178,6 +219,19 @@ mod tests {
         let old = tables.take(&mut batch).expect("a sound disk");
         assert_eq!(batch.ops.len(), 1, "the rest is for the database");
         tables.remove(old);
+    }
+
+    #[test]
+    fn tables_that_go_past_the_cache_are_the_same() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let place = TablesPlace::default();
+        let tables = Tables::open(dir.path(), true, &place, |_| Ok(false)).expect("opens");
+        place.set_loading(true);
+        for length in [1, SECTOR_BYTES - 1, SECTOR_BYTES, 3 * SECTOR_BYTES + 1] {
+            let table: Bytes = (1..=250).cycle().take(length).collect();
+            write(&tables, |batch| batch.put(key(1), table.clone()));
+            assert_eq!(tables.get(&key(1)).expect("reads"), Some(table), "{length} bytes");
+        }
     }
 
     #[test]

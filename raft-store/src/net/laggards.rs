@@ -64,7 +64,7 @@ impl Laggards {
     }
 
     /// Whether it is; said once.
-    pub fn is_cut_off(&self, member: MemberId) -> bool {
+    pub fn take_cut_off(&self, member: MemberId) -> bool {
         self.cut_off.lock().remove(&member)
     }
 }

@@ -103,7 +103,7 @@ async fn stalled(link: &Link, progress: &Progress, install: Duration) -> Streami
             Some(Some(moved)) => (moved, chunk),
             Some(None) => (*installing.get_or_insert_with(Instant::now), install),
         };
-        if link.links.laggards.is_cut_off(link.to) {
+        if link.links.laggards.take_cut_off(link.to) {
             return malformed("the log after this snapshot was purged: a newer one is sent").into();
         }
         let deadline = since + patience;

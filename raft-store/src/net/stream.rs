@@ -251,7 +251,7 @@ impl Answers<'_> {
         match reply {
             Ok(None) => None,
             Ok(Some(_))
-                if self.stuck.load(Ordering::Relaxed) || self.links.laggards.is_cut_off(self.member) =>
+                if self.stuck.load(Ordering::Relaxed) || self.links.laggards.take_cut_off(self.member) =>
             {
                 Some(Err(malformed("the entries to send were purged: what to send is asked anew")))
             }

@@ -22,8 +22,15 @@ use super::{MachineId, relay};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Methods with a stream on at least one side; everything else is unary.
-const STREAMS: [&str; 6] =
-    ["StreamAppend", "StreamHeartbeats", "InstallSnapshot", "CommandStream", "GetShardsData", "WatchConfig"];
+const STREAMS: [&str; 7] = [
+    "StreamAppend",
+    "StreamHeartbeats",
+    "InstallSnapshot",
+    "CommandStream",
+    "GetShardsData",
+    "WatchConfig",
+    "ReadFile",
+];
 
 /// Who calls, and where to.
 #[derive(Clone)]

@@ -97,6 +97,39 @@ async fn three_groups_come_back_as_five() {
     assert_eq!(client.get("after").await.expect("reads").map(|found| found.value), Some("x".into()));
 }
 
+/// Files are read where their groups are led. What a node leaves unfinished, the driver finishes.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_driver_reads_what_a_silent_node_does_not() {
+    let Some((store, all)) = dumped("silent").await else { return };
+    let proxy = Proxy::start(store.address(), Weather::default()).await;
+    proxy.hold_answers_after(KEYS * 10);
+    store.write_keys("keys", SECRET_KEY, &proxy.address());
+    // Node 1 drives, and only node 2 can lead.
+    let stage = Stage::empty(store, 8, &[(1, &[2])]).await;
+    let pausing = async {
+        let reading = async || proxy.is_holding().then_some(()).ok_or("not yet".to_owned());
+        eventually("a file is being read", PATIENCE, reading).await;
+        stage.cluster.node(2).pause();
+        let is_missed = || stage.cluster.node(1).log_text().contains("does not read its files");
+        let missed = async || is_missed().then_some(()).ok_or("not yet".to_owned());
+        eventually("the driver misses the node", PATIENCE, missed).await;
+        stage.cluster.node(2).resume();
+        proxy.calm();
+    };
+    let (run, ()) = tokio::join!(stage.restore("silent"), pausing);
+    let run = run.expect(0, &["the cluster serves"]);
+    assert!(!run.err.contains("broke off"), "{}", run.err);
+    assert!(files_read_by_leaders(&stage) < 8);
+    assert_eq!(stage.export().await, all);
+}
+
+/// Of the restore that was published.
+fn files_read_by_leaders(stage: &Stage) -> u32 {
+    let logs = stage.logs();
+    let (_, rest) = logs.split_once("files_read_by_leaders=").expect("a restore was published");
+    rest.split_whitespace().next().and_then(|count| count.parse().ok()).expect("a number")
+}
+
 /// Scenario 14, and what else is refused: the file is named, and the cluster is empty and writable at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_damaged_is_not_restored() {
@@ -167,6 +200,7 @@ async fn a_restore_that_stays_open_says_so_and_can_be_given_up() {
     assert!(stage.export().await.is_empty());
     stage.store.write_keys("keys", SECRET_KEY, &stage.store.address());
     stage.restore("open").await.expect(0, &["the cluster serves"]);
+    assert!(files_read_by_leaders(&stage) > 0, "the driver read all files itself");
     assert_eq!(stage.export().await, all);
 }
 

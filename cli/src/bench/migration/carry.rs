@@ -60,6 +60,7 @@ pub fn name(number: u32) -> String {
 
 /// Carries everything once.
 pub async fn measure(stage: &Stage<'_>, number: u32) -> Result<Carried> {
+    stage.rest().await;
     stage.say("carrying");
     let mut seen = Seen { base: stage.sampler.as_ref().map(Sampler::begin), ..Seen::default() };
     let id = stage.start(&name(number), stage.options()).await?;

@@ -42,6 +42,7 @@ pub struct Restored {
 
 /// Brings the dump of a round back.
 pub async fn measure(stage: &Stage<'_>, endpoints: &[String], round: u32) -> Result<Restored> {
+    stage.rest().await;
     let location = stage.location(&carry::name(round));
     let view = probe::view(endpoints, stage.timeout()).await?;
     let nodes: Vec<String> = view.nodes.iter().map(|seen| seen.address.clone()).collect();

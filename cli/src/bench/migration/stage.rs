@@ -19,6 +19,11 @@ use crate::{exit, probe};
 const PATIENCE: Duration = Duration::from_secs(3600);
 /// How often a record is looked at.
 const LOOK_INTERVAL: Duration = Duration::from_millis(5);
+/// Nodes are at rest after so many seconds in a row, in which each took less than so much of a processor.
+const REST_SECONDS: u32 = 2;
+const REST_CPU: Duration = Duration::from_millis(30);
+/// How long that is waited for.
+const REST_MAX: Duration = Duration::from_secs(120);
 
 /// The cluster that is measured.
 pub struct Stage<'a> {
@@ -85,6 +90,21 @@ impl<'a> Stage<'a> {
     /// The deadline of one question.
     pub fn timeout(&self) -> Duration {
         self.common.timeout
+    }
+
+    /// Waits until the nodes have merged what was written before, which would be taken for the cost of what comes next.
+    pub async fn rest(&self) {
+        let Some(sampler) = &self.sampler else { return };
+        self.say("waiting until the nodes are at rest");
+        let (began, mut quiet) = (Instant::now(), 0);
+        while quiet < REST_SECONDS {
+            if began.elapsed() > REST_MAX {
+                return self.note("the nodes do not come to rest: the figures include their other work");
+            }
+            let base = sampler.begin();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            quiet = if sampler.since(&base).cpu < REST_CPU * self.nodes.len() as u32 { quiet + 1 } else { 0 };
+        }
     }
 
     /// Writers in a loop, some for each group.

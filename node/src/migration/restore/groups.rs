@@ -4,24 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Command, Kind, Restore as Wish, RestoreStep};
-use flotilla_cloud_migration::dump::{FileHasher, Manifest, ManifestFile, Sums};
+use flotilla_cloud_migration::dump::{FileHasher, Manifest, Sums};
 use flotilla_cloud_migration::{Outcome, Restoring};
-use flotilla_proto::kv_v1::{Code, Hint};
 use flotilla_proto::migration_v1::{ChangeResponse, Verdict};
+use flotilla_proto::restore_v1::Page;
 use flotilla_proto::restore_v1::step_request::Step;
-use flotilla_proto::restore_v1::{Page, Place, StepRequest, StepResponse};
-use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
+use flotilla_types::{GroupId, ShardConfig, ShardId};
 use tokio::time::{sleep, timeout};
 
-use super::spread::{CUTS, Spread};
-use super::{Pieces, RestoreError};
+use super::RestoreError;
+use super::intake::{Intake, TRIES};
+use super::spread::CUTS;
 use crate::migration::reporter::{Reporter, Unreported};
-use crate::peers::Asked;
 use crate::reconcile::Failure;
 use crate::replicas::Replicas;
 
-/// How often a step is tried: leaders change, and some steps wait for the disk.
-const TRIES: u32 = 12;
 /// How long this node may take to hear of the configuration that the controller named.
 const CONFIG_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the groups may take to serve what is published.
@@ -33,11 +30,9 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A restore of one dump into this cluster, at one configuration.
 pub struct Restore {
-    replicas: Replicas,
+    intake: Intake,
     reporter: Reporter,
-    config: ShardConfig,
     manifest: Manifest,
-    id: u64,
     published: bool,
 }
 
@@ -50,19 +45,19 @@ impl Restore {
         let id = id_of(&manifest);
         let config = (*replicas.node().topology.now().config).clone();
         let reporter = Reporter::new(replicas.clone());
-        let mut restore =
-            Self { replicas: replicas.clone(), reporter, config, manifest, id, published: false };
+        let intake = Intake { replicas: replicas.clone(), id, config, dumped_shards: manifest.shards };
+        let mut restore = Self { intake, reporter, manifest, published: false };
         if !restore.is_known() {
             restore.look().await?;
         }
         let (source, url) = (restore.manifest.cluster.clone(), url.to_owned());
         let wish = Wish { restore: id, step: RestoreStep::Open.into(), url, source, ..Wish::default() };
         let opened = restore.tell(wish).await?;
-        restore.config = config_since(replicas, opened.token).await?;
+        restore.intake.config = config_since(replicas, opened.token).await?;
         restore.published = opened.count > 0;
         // Where it is published, others may have followed.
         if !restore.published {
-            let (num, at) = (restore.config.num, opened.token);
+            let (num, at) = (restore.intake.config.num, opened.token);
             if num > at {
                 let message = format!("configuration {num} followed {at}: this restore is over; ask again");
                 return Err(RestoreError::Refused(message));
@@ -79,31 +74,32 @@ impl Restore {
 
     /// Whether this node hears shortly that somebody has published it.
     pub async fn heard_published(&self) -> bool {
-        let mut known = self.replicas.node().jobs.watch();
-        let published = |found: &Arc<Restoring>| found.id == self.id && found.outcome() == Outcome::Published;
+        let mut known = self.intake.replicas.node().jobs.watch();
+        let published =
+            |found: &Arc<Restoring>| found.id == self.intake.id && found.outcome() == Outcome::Published;
         let heard = known.wait_for(|known| known.restoring.as_ref().is_some_and(published));
         timeout(HEAR_TIMEOUT, heard).await.is_ok()
     }
 
     // That it is open is known here, or may be: then the groups are not empty.
     fn is_known(&self) -> bool {
-        let known = self.replicas.node().jobs.now().restoring;
-        known.is_some_and(|known| known.id == self.id && known.outcome() != Outcome::Abandoned)
+        let known = self.intake.replicas.node().jobs.now().restoring;
+        known.is_some_and(|known| known.id == self.intake.id && known.outcome() != Outcome::Abandoned)
     }
 
     // So that a cluster in use notices nothing of a restore that it refuses.
     async fn look(&self) -> Result<(), RestoreError> {
         for gid in self.groups() {
-            self.step(gid, Step::Look(true)).await?;
+            self.intake.step(gid, Step::Look(true)).await?;
         }
         Ok(())
     }
 
     async fn open_groups(&self) -> Result<(), RestoreError> {
         for gid in self.groups() {
-            match self.step(gid, Step::Open(self.config.num)).await {
+            match self.intake.step(gid, Step::Open(self.intake.config.num)).await {
                 // Published in the meantime, by somebody else.
-                Err(_) if self.place(gid, 0, ShardId(0)).await.is_ok_and(|place| place.published) => {}
+                Err(_) if self.intake.place(gid, 0, ShardId(0)).await.is_ok_and(|place| place.published) => {}
                 Err(error) if error.is_hopeless() => {
                     self.abandon(&error.to_string()).await?;
                     return Err(error);
@@ -120,32 +116,16 @@ impl Restore {
         &self.manifest
     }
 
-    pub(super) fn config(&self) -> &ShardConfig {
-        &self.config
-    }
-
-    pub(super) fn id(&self) -> u64 {
-        self.id
+    /// The way in for its files.
+    pub fn intake(&self) -> &Intake {
+        &self.intake
     }
 
     fn groups(&self) -> Vec<GroupId> {
-        let mut groups: Vec<_> = self.config.owners().map(|(_, gid)| gid).collect();
+        let mut groups: Vec<_> = self.intake.config.owners().map(|(_, gid)| gid).collect();
         groups.sort_unstable();
         groups.dedup();
         groups
-    }
-
-    /// Restores one file, unless every shard has all of it.
-    pub async fn take<P: Pieces>(
-        &self,
-        index: u32,
-        file: &ManifestFile,
-        open: impl FnOnce() -> P,
-    ) -> Result<(), RestoreError> {
-        match Spread::begin(self, index, ShardId(file.shard)).await? {
-            Some(spread) => spread.take(open()).await,
-            None => Ok(()),
-        }
     }
 
     /// Counts what the cluster holds, and compares it with the dump. Answers the number of keys.
@@ -171,7 +151,7 @@ impl Restore {
         let mut sums = Sums::default();
         let mut page = Page::default();
         loop {
-            let answer = self.step(gid, Step::Sum(page)).await?;
+            let answer = self.intake.step(gid, Step::Sum(page)).await?;
             let found = Sums::from_bytes(&answer.sums);
             sums.add(&found.ok_or_else(|| Failure(format!("group {gid} does not count")))?);
             match answer.next {
@@ -189,7 +169,7 @@ impl Restore {
 
     // Of this very try: somebody may have given it up, and begun the same dump anew.
     fn wish(&self, step: RestoreStep) -> Wish {
-        Wish { restore: self.id, config: self.config.num, step: step.into(), ..Wish::default() }
+        Wish { restore: self.intake.id, config: self.intake.config.num, step: step.into(), ..Wish::default() }
     }
 
     /// Waits until every group serves what is published.
@@ -197,7 +177,7 @@ impl Restore {
         let served = async {
             for gid in self.groups() {
                 loop {
-                    match self.place(gid, 0, ShardId(0)).await {
+                    match self.intake.place(gid, 0, ShardId(0)).await {
                         Ok(place) if !place.published => sleep(LOOK_INTERVAL).await,
                         // Refused: it joined later, and never knew of the restore.
                         Ok(_) | Err(RestoreError::Refused(_)) => break,
@@ -217,7 +197,7 @@ impl Restore {
         for gid in self.groups() {
             // One that does not answer hears of it when it comes back.
             let gone = async {
-                while self.place(gid, 0, ShardId(0)).await.is_ok() {
+                while self.intake.place(gid, 0, ShardId(0)).await.is_ok() {
                     sleep(LOOK_INTERVAL).await;
                 }
             };
@@ -226,40 +206,8 @@ impl Restore {
         Ok(())
     }
 
-    pub(super) async fn place(
-        &self,
-        gid: GroupId,
-        file: u32,
-        shard: ShardId,
-    ) -> Result<StepResponse, RestoreError> {
-        self.step(gid, Step::Place(Place { file, shard: shard.get() })).await
-    }
-
     async fn tell(&self, wish: Wish) -> Result<ChangeResponse, RestoreError> {
         tell(&self.reporter, wish).await
-    }
-
-    // Tries again what may pass: every step may be repeated.
-    pub(super) async fn step(&self, gid: GroupId, step: Step) -> Result<StepResponse, RestoreError> {
-        let crc32c = if let Step::Rows(rows) = &step { crc32c::crc32c(rows) } else { 0 };
-        let request = StepRequest { gid: gid.get(), restore: self.id, step: Some(step), crc32c };
-        let (config, peers) = (ConfigNum(self.config.num), &self.replicas.node().peers);
-        let mut last = Failure(format!("group {gid} was not asked"));
-        for attempt in 0..TRIES {
-            match peers.ask(gid, config, |peer| peer.restore(request.clone())).await {
-                Ok(answer) if answer.code() == Code::Ok => return Ok(answer),
-                Ok(answer) => {
-                    let said = format!("group {gid} answered {:?}: {}", answer.code(), answer.message);
-                    if matches!(answer.code(), Code::Invalid | Code::OutDated | Code::TooLarge) {
-                        return Err(RestoreError::Refused(said));
-                    }
-                    last = Failure(said);
-                }
-                Err(failure) => last = failure,
-            }
-            sleep(Duration::from_millis(50 << attempt.min(5))).await;
-        }
-        Err(last.into())
     }
 }
 
@@ -303,15 +251,4 @@ fn id_of(manifest: &Manifest) -> u64 {
     hasher.update(&[CUTS]);
     let digest = hasher.digest().0;
     digest[..8].iter().fold(0, |number: u64, byte| number << 8 | u64::from(*byte)).max(1)
-}
-
-impl Asked for StepResponse {
-    fn parts(&self) -> (Code, Option<&Hint>, &str) {
-        (self.code(), self.hint.as_ref(), &self.message)
-    }
-
-    // A leader that is not ready has the last word: the others only know who leads.
-    fn wrong_place(&self) -> bool {
-        self.code() == Code::WrongLeader
-    }
 }

@@ -13,13 +13,15 @@
 //! publishes the lot. A dump that is found damaged, or a cluster that is not empty, gives the restore up by another one: at
 //! once the cluster is what it was before.
 //!
-//! Code map: `run` drives one restore for a client; `groups` is what is asked of groups and of the controller; `spread`
-//! cuts a file into pieces for the shards here.
+//! Code map: `run` drives one restore for a client; `groups` is what is asked of groups and of the controller; `readers` leaves
+//! each file to the node that leads its group; `spread` cuts it into pieces for the shards here; `intake` commits them.
 //!
 //! Absent, on purpose: an owner. A restore goes on only while somebody asks for it; the way out, if nobody does, is to
 //! give it up.
 
 mod groups;
+mod intake;
+mod readers;
 mod run;
 mod spread;
 
@@ -30,6 +32,8 @@ use crate::migration::reporter::Unreported;
 use crate::reconcile::Failure;
 
 pub use groups::Restore;
+pub use intake::{Intake, command_of};
+pub use readers::{FILES_AT_A_TIME, read_file};
 pub use run::start;
 
 /// Why a restore did not come to its end.

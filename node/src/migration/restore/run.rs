@@ -2,23 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_backup::{Location, Patience, Target};
-use flotilla_cloud_migration::dump::{Manifest, ManifestFile};
+use flotilla_backup::{Location, Patience};
+use flotilla_cloud_migration::dump::Manifest;
 use flotilla_proto::restore_v1::{Progress, RunRequest};
-use flotilla_shardkv::export::heirs;
-use flotilla_types::{GroupId, ShardId};
+use flotilla_types::GroupId;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
+use super::RestoreError;
 use super::groups::{Restore, give_up};
-use super::{Pieces, RestoreError};
+use super::readers::{FILES_AT_A_TIME, Readers};
 use crate::migration::target;
 use crate::replicas::Replicas;
 
-/// Files at a time: the memory of a restore is so many times some megabytes, whatever the dump's size.
-const FILES_AT_A_TIME: usize = 6;
+/// Groups that get files at a time.
+const GROUPS_AT_A_TIME: usize = 128;
+
+type Taking<'a> = BoxFuture<'a, Result<(), RestoreError>>;
 
 /// Starts a restore, which goes on whether or not anybody listens to its progress, and keeps its turn until it has ended.
 pub fn start(
@@ -49,23 +51,27 @@ async fn abandon(replicas: &Replicas) -> Result<Progress, RestoreError> {
     Ok(Progress { phase: "abandoned".to_owned(), done: true, ..Progress::default() })
 }
 
+/// Where a client says that the dump is.
+pub(super) fn location(request: &RunRequest) -> Location {
+    let some = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let credentials_file = some(&request.credentials_file).map(Into::into);
+    Location { url: request.url.clone(), credentials_file, external_id: some(&request.external_id) }
+}
+
 async fn run(replicas: &Replicas, request: RunRequest, teller: &Teller) -> Result<Progress, RestoreError> {
-    let RunRequest { url, credentials_file, external_id, .. } = request;
-    let some = |text: String| (!text.is_empty()).then_some(text);
-    let credentials_file = some(credentials_file).map(Into::into);
-    let location = Location { url: url.clone(), credentials_file, external_id: some(external_id) };
     teller.phase("check").await;
-    let target = target::at(replicas, &location, Patience::default())?;
+    let target = target::at(replicas, &location(&request), Patience::default())?;
     let manifest = target.manifest().await?;
     teller.begin(&manifest);
     target.look(&manifest).await?;
     teller.phase("open").await;
-    let restore = Restore::open(replicas, manifest, &url).await?;
+    let restore = Restore::open(replicas, manifest, &request.url).await?;
     if restore.was_published() {
         restore.await_served().await?;
         return Ok(Progress { phase: "done before".to_owned(), done: true, ..teller.now() });
     }
-    match carry(&restore, &target, teller).await {
+    let readers = Readers::new(restore.intake(), request, &target);
+    match carry(&restore, &readers, teller).await {
         Err(error) if error.is_hopeless() => undo(&restore, teller, error).await,
         // Whether that was published is not known.
         Err(error) if teller.now().phase == "publish" => Err(error),
@@ -84,64 +90,43 @@ async fn undo(restore: &Restore, teller: &Teller, error: RestoreError) -> Result
     abandoned.and(Err(error))
 }
 
-async fn carry(restore: &Restore, target: &Target, teller: &Teller) -> Result<Progress, RestoreError> {
+async fn carry(restore: &Restore, readers: &Readers<'_>, teller: &Teller) -> Result<Progress, RestoreError> {
     teller.phase("restore").await;
     tracing::info!(
         cluster = restore.manifest().cluster,
         files = restore.manifest().files.len(),
         "restore begun"
     );
-    take_all(restore, teller, |file| target.read_file(file)).await?;
+    take_all(restore, readers, teller).await?;
     teller.phase("count").await;
     let keys = restore.verify().await?;
     teller.phase("publish").await;
     restore.publish().await?;
-    tracing::info!(keys, cluster = restore.manifest().cluster, "restore published");
+    let (cluster, files_read_by_leaders) = (&restore.manifest().cluster, readers.by_leaders());
+    tracing::info!(keys, cluster, files_read_by_leaders, "restore published");
     Ok(Progress { phase: "done".to_owned(), keys, done: true, ..teller.now() })
 }
 
-async fn take_all<P: Pieces>(
-    restore: &Restore,
-    teller: &Teller,
-    read: impl Fn(&ManifestFile) -> P + Sync,
-) -> Result<(), RestoreError> {
-    let (read, files) = (&read, &restore.manifest().files);
-    let order = in_turns(files.iter().map(|file| group_of(restore, file)));
+/// All groups at once: each commits and applies one thing after another, and in the manifest's order the others would wait for it.
+async fn take_all(restore: &Restore, readers: &Readers<'_>, teller: &Teller) -> Result<(), RestoreError> {
+    let intake = restore.intake();
     // Boxed: a future that borrows what is iterated here could not change threads otherwise.
-    let taken: Vec<BoxFuture<'_, Result<(), RestoreError>>> = order
-        .into_iter()
-        .map(|index| -> BoxFuture<'_, Result<(), RestoreError>> {
-            let file = &files[index as usize];
-            Box::pin(async move {
-                restore.take(index, file, || read(file)).await?;
-                teller.file(file.length).await;
-                Ok(())
-            })
-        })
-        .collect();
-    stream::iter(taken).buffer_unordered(FILES_AT_A_TIME).try_collect().await
+    let mut groups: BTreeMap<Option<GroupId>, Vec<Taking<'_>>> = BTreeMap::new();
+    for (file, index) in restore.manifest().files.iter().zip(0..) {
+        let gid = intake.heirs(file).next().map(|shard| intake.config.owner(shard));
+        groups.entry(gid).or_default().push(Box::pin(async move {
+            // Boxed: large, and there are thousands that have not begun.
+            Box::pin(readers.take(index, file)).await?;
+            teller.file(file.length).await;
+            Ok(())
+        }));
+    }
+    let groups = groups.into_values().map(|files| at_a_time(files, FILES_AT_A_TIME)).collect();
+    at_a_time(groups, GROUPS_AT_A_TIME).await
 }
 
-/// The group that takes a file's rows, or the first of several.
-fn group_of(restore: &Restore, file: &ManifestFile) -> GroupId {
-    let config = restore.config();
-    let shards = u32::try_from(config.shards.len()).expect("at most 16384");
-    let heir = heirs(ShardId(file.shard), restore.manifest().shards, shards).next();
-    heir.map_or(GroupId::NOBODY, |shard| config.owner(shard))
-}
-
-/// In which order to take files that go to these groups: the groups take turns. Neighbouring shards mostly belong to one group,
-/// which commits and applies one thing after another, and in the manifest's order the others would wait for it.
-fn in_turns(groups: impl Iterator<Item = GroupId>) -> Vec<u32> {
-    let mut before: BTreeMap<GroupId, u32> = BTreeMap::new();
-    let in_group = groups.zip(0u32..).map(|(gid, index)| {
-        let turn = before.entry(gid).or_default();
-        *turn += 1;
-        (*turn, index)
-    });
-    let mut turns: Vec<(u32, u32)> = in_group.collect();
-    turns.sort_unstable();
-    turns.into_iter().map(|(_, index)| index).collect()
+fn at_a_time(all: Vec<Taking<'_>>, most: usize) -> Taking<'_> {
+    Box::pin(stream::iter(all).buffer_unordered(most).try_collect())
 }
 
 /// Tells how far it is.
@@ -180,16 +165,5 @@ impl Teller {
     async fn tell(&self) {
         let now = self.now();
         let _ = self.to.send(now).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn groups_take_turns_and_every_file_has_one() {
-        let groups = [1, 1, 1, 2, 2, 3].map(GroupId);
-        assert_eq!(in_turns(groups.into_iter()), [0, 3, 5, 1, 4, 2]);
     }
 }

@@ -4,22 +4,21 @@
 use std::collections::BTreeMap;
 
 use flotilla_backup::Piece;
-use flotilla_cloud_migration::dump::{Block, RowKind, ShardFacts};
+use flotilla_cloud_migration::dump::{Block, ManifestFile, RowKind, ShardFacts};
 use flotilla_proto::kv_v1::Row;
-use flotilla_proto::restore_v1::step_request::Step;
 use flotilla_shardkv::api::RowKind as KvRowKind;
 use flotilla_shardkv::api::restore::RestoreRows;
-use flotilla_shardkv::export::{ExportRow, heirs};
+use flotilla_shardkv::export::ExportRow;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use prost::Message;
 
-use super::groups::Restore;
+use super::intake::Intake;
 use super::{Pieces, RestoreError};
 
 /// Grows whenever pieces are cut otherwise. Shards count pieces, so no software may go on with a restore that other cuts began.
-pub(super) const CUTS: u8 = 2;
+pub(super) const CUTS: u8 = 3;
 /// About how many bytes of rows go to a shard in one command.
-const PIECE_BYTES: usize = 2 << 20;
+const PIECE_BYTES: usize = 3 << 20;
 /// How many bytes of rows of one file wait at most, over all the shards they go to.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 /// Room for the row that fills a piece, as a rule, and for the rest of its command.
@@ -38,7 +37,7 @@ struct Head {
 
 /// One file on its way.
 pub(super) struct Spread<'r> {
-    restore: &'r Restore,
+    intake: &'r Intake,
     index: u32,
     shards: u32,
     heads: BTreeMap<ShardId, Head>,
@@ -51,16 +50,14 @@ pub(super) struct Spread<'r> {
 impl<'r> Spread<'r> {
     /// None: every shard has all of the file.
     pub async fn begin(
-        restore: &'r Restore,
+        intake: &'r Intake,
         index: u32,
-        from: ShardId,
+        file: &ManifestFile,
     ) -> Result<Option<Self>, RestoreError> {
-        let config = restore.config();
-        let shards = u32::try_from(config.shards.len()).expect("at most 16384");
         let mut heads = BTreeMap::new();
-        for shard in heirs(from, restore.manifest().shards, shards) {
-            let gid = config.owner(shard);
-            let place = restore.place(gid, index, shard).await?;
+        for shard in intake.heirs(file) {
+            let gid = intake.config.owner(shard);
+            let place = intake.place(gid, index, shard).await?;
             let taken = if place.whole || place.published { u64::MAX } else { place.pieces };
             heads.insert(shard, Head { gid, taken, piece: 0, encoded: Vec::new(), bytes: 0 });
         }
@@ -68,14 +65,19 @@ impl<'r> Spread<'r> {
             return Ok(None);
         }
         Ok(Some(Self {
-            restore,
+            intake,
             index,
-            shards,
+            shards: intake.shards(),
             heads,
             waiting: 0,
             facts: ShardFacts::default(),
             at_sessions: false,
         }))
+    }
+
+    /// The group that takes the file's rows; of several, that of the shard in the middle.
+    pub fn group(&self) -> Option<GroupId> {
+        self.heads.values().nth(self.heads.len() / 2).map(|head| head.gid)
     }
 
     /// Sends everything.
@@ -152,7 +154,7 @@ impl<'r> Spread<'r> {
             return Ok(());
         }
         let command = RestoreRows {
-            restore: self.restore.id(),
+            restore: self.intake.id,
             shard: shard.get(),
             file: self.index,
             piece,
@@ -163,6 +165,6 @@ impl<'r> Spread<'r> {
             ..RestoreRows::default()
         };
         command.encode_raw(&mut encoded);
-        self.restore.step(gid, Step::Rows(encoded.into())).await.map(drop)
+        self.intake.rows(gid, encoded.into()).await
     }
 }

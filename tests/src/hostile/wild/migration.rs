@@ -6,12 +6,13 @@
 use bytes::Bytes;
 use flotilla_cloud_migration::Command;
 use flotilla_cloud_migration::command::{Empty, Kind};
+use flotilla_cloud_migration::dump::{Digest, ManifestFile, Position, Sums};
 use flotilla_proto::freeze_v1::{FreezeRequest, freeze_request};
 use flotilla_proto::migration_v1::{
     CancelRequest, FilesRequest, ForgetRequest, GetRequest, ListRequest, Options, PartsRequest,
     PreflightRequest, ProposeRequest, RetryRequest, StartRequest, Target, WatchRequest, WorkRequest,
 };
-use flotilla_proto::restore_v1::{Page, Place, RunRequest, StepRequest, step_request};
+use flotilla_proto::restore_v1::{Page, Place, ReadFileRequest, RunRequest, StepRequest, step_request};
 use flotilla_shardkv::api::freeze::{Freeze, RenewFreeze};
 use flotilla_types::Wire;
 
@@ -90,5 +91,19 @@ fn restores() -> Vec<Valid> {
     ];
     let request = |step| StepRequest { gid: 1, restore: NOBODY, step: Some(step), crc32c: 0 };
     let steps = steps.map(|step| valid(service, "Step", &request(step)));
-    [valid(service, "Run", &run)].into_iter().chain(steps).collect()
+    let file = ManifestFile {
+        key: "k".to_owned(),
+        gid: 1,
+        shard: 0,
+        start: Position::START,
+        end: None,
+        length: 1,
+        blake3: Digest([0; 32]),
+        etag: String::new(),
+        raw_bytes: 1,
+        sums: Sums::default(),
+    };
+    let (dump, file) = (Some(run.clone()), file.to_json().into());
+    let read = ReadFileRequest { dump, restore: NOBODY, config: 1, cuts: 3, shards: 16_384, index: 0, file };
+    [valid(service, "Run", &run), valid(service, "ReadFile", &read)].into_iter().chain(steps).collect()
 }
