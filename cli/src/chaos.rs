@@ -114,7 +114,7 @@ pub async fn run(common: &Common, args: ChaosArgs) -> Result<()> {
     let options = options(&args, &able)?;
     output::note(format_args!("this machine lets us have:\n{}", able.words()));
     output::note(format_args!("running: {options:?}"));
-    let mut signals = Signals::listen()?;
+    let mut signals = Signals::listen()?.and_hangup()?;
     let outcome = tokio::select! {
         outcome = Box::pin(flotilla_chaos::run(&options, &able)) => outcome?,
         signal = signals.next() => return Err(exit::no(format!("{signal}: everything was cleaned up, there is no verdict"))),

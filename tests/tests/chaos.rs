@@ -100,6 +100,13 @@ async fn what_is_wrong_fails_the_run_and_stays_to_be_looked_at() {
         "the first line says what was run"
     );
     assert!(record.contains("\"line\":\"violation\""));
+    // Judged again, with and without what was wrong.
+    let file = dir.path().join("again.jsonl").display().to_string();
+    fs::write(&file, &record).expect("a new file");
+    run(&["check", "--history", &file]).await.expect(1, &["NOT everything holds", "floor"]);
+    let good = record.split_inclusive('\n').filter(|line| !line.contains("\"line\":\"violation\""));
+    fs::write(&file, good.collect::<String>()).expect("a new file");
+    run(&["check", "--history", &file]).await.expect(0, &["everything holds"]);
 }
 
 #[tokio::test]

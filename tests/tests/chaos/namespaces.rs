@@ -9,6 +9,7 @@ use std::time::Duration;
 use flotilla_tests::cluster::binary::{flotilla, run};
 use flotilla_tests::cluster::eventually;
 use flotilla_tests::did_not_run;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
@@ -135,10 +136,28 @@ async fn what_a_killed_run_leaves_goes_with_the_next_start() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_run_whose_terminal_goes_leaves_nothing() {
+    if !can("cleaning up after SIGHUP", &[SPACES, DISKS]).await {
+        return;
+    }
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let _turn = TURN.lock().await;
+    let mut harness = start(dir.path());
+    let pid = harness.id().expect("it was just started");
+    under_load(dir.path(), pid, &mut harness).await;
+    kill_process(Pid::from_raw(pid.cast_signed()).expect("a pid"), Signal::HUP).expect("it runs");
+    let ended = tokio::time::timeout(BIRTH_MAX, harness.wait()).await.expect("it ends");
+    assert_eq!(ended.expect("it is our child").code(), Some(1));
+    assert_eq!(remains(pid, dir.path()), Vec::<String>::new());
+}
+
 /// Starts a run that would go on for long.
 fn start(dir: &Path) -> Child {
     let said = File::create(dir.join("said")).expect("a new file");
-    let mut command = Command::new(flotilla());
+    // The tests themselves may run under `nohup`.
+    let mut command = Command::new("env");
+    command.arg("--default-signal=HUP").arg(flotilla());
     command.args(["chaos", "--nodes", "3", "--groups", "2", "--seconds", "600", "--faults", "power_loss"]);
     command.arg("--dir").arg(dir).stdout(said.try_clone().expect("a file")).stderr(said);
     command.kill_on_drop(true).spawn().expect("the binary can be started")
