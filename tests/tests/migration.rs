@@ -32,3 +32,5 @@ mod resumed;
 mod stage;
 #[path = "migration/store.rs"]
 mod store;
+#[path = "migration/told.rs"]
+mod told;

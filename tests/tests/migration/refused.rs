@@ -191,8 +191,9 @@ impl Bad {
 
     /// Before anything is changed.
     async fn restores_are_refused(&self) {
-        let cases: [(&str, &str, &str); 5] = [
+        let cases: [(&str, &str, &str); 6] = [
             ("ftp://dumps/x", &self.good, "target_invalid"),
+            ("s3://no-such-bucket/x", &self.good, "target_no_bucket"),
             (&self.taken, &self.none, "target_credentials"),
             (&self.taken, &self.wrong, "target_denied"),
             (&self.taken, &self.nowhere, "target_unreachable"),
@@ -200,7 +201,8 @@ impl Bad {
         ];
         let asked = cases.map(|(url, keys, code)| async move {
             let words = ["migration", "restore", url, "--credentials-file", keys];
-            self.stage.cluster.flotilla(&words).await.expect(1, &[code]);
+            let again = if code == "target_unreachable" { "; the same may help later" } else { "" };
+            self.stage.cluster.flotilla(&words).await.expect(1, &[&format!("({code}, in check{again})")]);
         });
         futures::future::join_all(asked).await;
     }

@@ -151,7 +151,7 @@ async fn what_is_damaged_is_not_restored() {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
     });
-    stage.restore("bad").await.expect(1, &[&key, "dump_damaged"]);
+    stage.restore("bad").await.expect(1, &[&key, "(dump_damaged, in restore)"]);
     serves().await;
     let words =
         ["migration", "verify", &stage.store.url("bad"), "--deep", "--credentials-file", &stage.store.keys()];
@@ -168,7 +168,7 @@ async fn what_is_damaged_is_not_restored() {
         *bytes = serde_json::to_vec(&json).expect("JSON");
     };
     stage.store.change("bad", "MANIFEST.json", newer);
-    stage.restore("bad").await.expect(1, &["99", "dump_newer"]);
+    stage.restore("bad").await.expect(1, &["99", "(dump_newer, in check)"]);
     serves().await;
     stage.store.change("bad", "MANIFEST.json", |bytes| *bytes = serde_json::to_vec(&manifest).expect("JSON"));
     stage.restore("nothing").await.expect(1, &["MANIFEST.json"]);
@@ -228,7 +228,7 @@ async fn a_cluster_in_use_is_not_restored_into() {
         run
     };
     let (writes, run) = tokio::join!(writing, restoring);
-    run.expect(1, &["written to", "empty cluster"]);
+    run.expect(1, &["written to", "empty cluster", "(restore_refused, in open)"]);
     assert!(writes > 0, "nothing was written meanwhile");
     let mut after = stage.export().await;
     after.remove("mine");

@@ -1,7 +1,7 @@
 //! Restores a dump into this cluster, which must be empty, with however many groups and shards.
 //!
 //! ```text
-//!   manifest, lengths and ETags --> the controller opens it --> every group opens it
+//!   manifest and lengths --> the controller opens it --> every group opens it
 //!      --> files, several at a time: rows to their shards here, in pieces --> count over the cluster
 //!      --> the controller publishes it --> every group serves
 //!                       \--> or abandons it: every group begins anew, empty
