@@ -8,7 +8,8 @@ use flotilla_types::EngineError;
 use futures::future::BoxFuture;
 
 use crate::data::engine::DataEngine;
-use crate::data::rocks::{RocksData, SharedMemory};
+use crate::data::memory::SharedMemory;
+use crate::data::rocks::RocksData;
 use crate::files::{Files, SystemFiles};
 use crate::log::engine::LogEngine;
 use crate::log::rocks::RocksLog;

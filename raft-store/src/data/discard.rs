@@ -80,7 +80,8 @@ mod tests {
 
     use super::*;
     use crate::data::engine::DataEngine;
-    use crate::data::rocks::{RocksData, SharedMemory};
+    use crate::data::memory::SharedMemory;
+    use crate::data::rocks::RocksData;
     use crate::log::tables::TablesPlace;
 
     const DEAD: [(Bytes, Bytes); 1] = [(Bytes::from_static(b"c"), Bytes::from_static(b"i"))];

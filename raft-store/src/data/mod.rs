@@ -8,7 +8,7 @@
 //!     tmp-.../         being built or received; rubbish after a crash
 //! ```
 //!
-//! * [`engine`]: what is needed of the store below; RocksDB in [`rocks`], with the settings in [`tuning`].
+//! * [`engine`]: what is needed of the store below; RocksDB in [`rocks`], with the settings in [`tuning`] and what all databases share in [`memory`].
 //! * [`dir`]: the directory above. [`view`]: the live database and machine, as readers see them.
 //! * [`apply`]: entries, in rounds: one batch carries the rows, the applied entry and the members.
 //! * [`state_machine`]: openraft's face. [`snapshot`]: checkpoints, as files. [`sweep`]: local housekeeping.
@@ -24,6 +24,7 @@ pub(crate) mod dir;
 mod discard;
 pub(crate) mod engine;
 mod gentle;
+pub(crate) mod memory;
 pub(crate) mod pin;
 pub(crate) mod recent;
 pub(crate) mod reclaim;

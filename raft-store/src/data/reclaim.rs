@@ -212,7 +212,8 @@ mod tests {
     use super::{SMALL_FILES, TABLES_BETWEEN_LOOKS};
 
     use crate::data::engine::DataEngine;
-    use crate::data::rocks::{RocksData, SharedMemory};
+    use crate::data::memory::SharedMemory;
+    use crate::data::rocks::RocksData;
     use crate::log::tables::TablesPlace;
     use crate::test_machine::noise;
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
@@ -10,12 +10,12 @@ use flotilla_types::engine::{Row, Rows};
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch, WriteOp};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{Cache, DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBufferManager};
+use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot};
 
 use super::bulk;
 use super::discard::discard;
 use super::engine::DataEngine;
-use super::gentle::Written;
+use super::memory::{RECENT_BYTES, SharedMemory};
 use super::recent::RowMap;
 use super::reclaim::Reclaimer;
 use super::tuning;
@@ -24,51 +24,11 @@ use crate::error::{describe, is_corrupt};
 use crate::log::tables::TablesPlace;
 use crate::rocks::{open_patiently, rocks_batch, rocks_engine, size_bytes};
 
-/// Memory that all the data databases of a node share.
-#[derive(Clone)]
-pub(crate) struct SharedMemory {
-    cache: Cache,
-    buffers: WriteBufferManager,
-    /// For rows on their way to RocksDB, in bytes.
-    recent_bytes: usize,
-    /// How many databases share it.
-    open: Arc<AtomicUsize>,
-    /// Held by the one that gives back space: beside memory they share a disk.
-    pub reclaiming: Arc<Mutex<()>>,
-    /// Whether that one has writers to give way to.
-    written: Written,
-}
-
-/// Of the memory for write buffers so much may be taken by rows that are on their way there.
-const RECENT_PART: usize = 4;
-/// How much of it one database may take, in bytes.
-const RECENT_BYTES: std::ops::RangeInclusive<usize> = 256 * 1024..=16 * 1024 * 1024;
-/// The same while rows come in bulk. Those are not written again soon, so that it would only take memory to keep them.
+/// How many bytes of rows may be on their way while rows come in bulk. Those are not written again soon, so that it would only take memory to keep them.
 const LOADED_BYTES: usize = 2 * 1024 * 1024;
 
 /// How many tables of a snapshot are open at a time.
 const READ_ONLY_FILES: i32 = 256;
-
-impl SharedMemory {
-    pub fn new(cache_bytes: usize, buffer_bytes: usize) -> Self {
-        let recent_bytes = buffer_bytes / RECENT_PART;
-        let cache = Cache::new_lru_cache(cache_bytes);
-        // Never stall a writer for memory: past the bound the largest buffer is flushed.
-        let buffers = WriteBufferManager::new_write_buffer_manager(buffer_bytes - recent_bytes, false);
-        let (open, reclaiming, written) = Default::default();
-        Self { cache, buffers, recent_bytes, open, reclaiming, written }
-    }
-
-    fn options(&self) -> rocksdb::Options {
-        tuning::options(&self.cache, &self.buffers, &self.written)
-    }
-
-    /// How many bytes of rows one database may keep before they go on.
-    fn recent_bytes_max(&self) -> usize {
-        let share = self.recent_bytes / self.open.load(Ordering::Relaxed).max(1);
-        share.clamp(*RECENT_BYTES.start(), *RECENT_BYTES.end())
-    }
-}
 
 /// A data database.
 pub(crate) struct RocksData {
