@@ -120,9 +120,7 @@ async fn what_a_killed_run_leaves_goes_with_the_next_start() {
     }
     let dir = tempfile::tempdir().expect("a temporary directory");
     let _turn = TURN.lock().await;
-    let mut harness = start(dir.path());
-    let pid = harness.id().expect("it was just started");
-    under_load(dir.path(), pid, &mut harness).await;
+    let (mut harness, pid) = under_load(dir.path()).await;
     harness.kill().await.expect("it runs");
     let there = remains(pid, dir.path());
     for what in ["namespace ", "device ", "mount ", "loop device "] {
@@ -143,9 +141,7 @@ async fn a_run_whose_terminal_goes_leaves_nothing() {
     }
     let dir = tempfile::tempdir().expect("a temporary directory");
     let _turn = TURN.lock().await;
-    let mut harness = start(dir.path());
-    let pid = harness.id().expect("it was just started");
-    under_load(dir.path(), pid, &mut harness).await;
+    let (mut harness, pid) = under_load(dir.path()).await;
     kill_process(Pid::from_raw(pid.cast_signed()).expect("a pid"), Signal::HUP).expect("it runs");
     let ended = tokio::time::timeout(BIRTH_MAX, harness.wait()).await.expect("it ends");
     assert_eq!(ended.expect("it is our child").code(), Some(1));
@@ -163,8 +159,10 @@ fn start(dir: &Path) -> Child {
     command.kill_on_drop(true).spawn().expect("the binary can be started")
 }
 
-/// Waits until a run has operations in its record.
-async fn under_load(dir: &Path, pid: u32, harness: &mut Child) {
+/// Starts one, and waits until it has operations in its record. Gives it and its pid.
+async fn under_load(dir: &Path) -> (Child, u32) {
+    let mut harness = start(dir);
+    let pid = harness.id().expect("it was just started");
     let record = dir.join(format!("chaos-flc{pid}/record.jsonl"));
     eventually("the run is under way", BIRTH_MAX, async || {
         let ended = harness.try_wait().expect("it is our child");
@@ -174,4 +172,5 @@ async fn under_load(dir: &Path, pid: u32, harness: &mut Child) {
         if record.contains("\"line\":\"op\"") { Ok(()) } else { Err(said) }
     })
     .await;
+    (harness, pid)
 }

@@ -99,7 +99,8 @@ impl<'r> Readers<'r> {
             self.by_leaders.fetch_add(1, Ordering::Relaxed);
             return;
         };
-        tracing::warn!(address, file = file.key, %error, "a node does not read its files of the restore: this one does for a while");
+        let next = "it is only slower: see that the node runs, has the credentials and reaches the store";
+        tracing::warn!(address, file = file.key, %error, for_s = REST.as_secs(), next, "a node does not read its files of the restore: this one does for a while");
         if let Some(reader) = self.nodes.lock().get_mut(address) {
             reader.rests_until = Some(Instant::now() + REST);
         }
