@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use flotilla_types::EngineError;
 use futures::future::BoxFuture;
 
@@ -25,6 +26,11 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Opens a checkpoint without changing a byte of it.
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError>;
+
+    /// A table is about to be appended to the log: gives the same, and may have written it meanwhile, so that the log's writer need not.
+    fn stage_table(&self, table: Bytes) -> Bytes {
+        table
+    }
 
     /// The small files beside the databases (identity, mark, `CURRENT`), and the files that databases are made of when
     /// they are copied, sent and received.
@@ -83,5 +89,9 @@ impl Disk for RocksDisk {
 
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
         Ok(Arc::new(RocksData::open_read_only(dir, &self.memory)?))
+    }
+
+    fn stage_table(&self, table: Bytes) -> Bytes {
+        self.tables.stage(table)
     }
 }

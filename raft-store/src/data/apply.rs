@@ -23,6 +23,8 @@ pub(crate) const ROUND_ENTRIES_MAX: usize = 1024;
 /// A larger round may run long enough to be worth moving other tasks off this thread, which costs several wake-ups and cold caches. The
 /// small writes of some hundred clients are to stay below it.
 const INLINE_BYTES_MAX: usize = 256 * 1024;
+/// One command of more may bring hundreds of rows, for each of which an old one is looked for: the changes of a moving shard do.
+const INLINE_COMMAND_BYTES_MAX: usize = 32 * 1024;
 /// About how many rows a command writes: a client's write, its key, its session, and now and then another.
 const COMMAND_ROWS: usize = 3;
 /// Why a replica stops that is sound, but cannot read a command.
@@ -37,6 +39,7 @@ pub(crate) struct Round {
     bytes: usize,
     /// The last entry brings a table, whose rows only a later round sees.
     ends: bool,
+    has_long_command: bool,
 }
 
 impl Round {
@@ -44,6 +47,7 @@ impl Round {
         self.bytes += match &item.0.payload {
             Payload::Normal(commands) => {
                 self.ends = !commands.table.is_empty();
+                self.has_long_command |= has_long_command(&commands.batch);
                 commands.len()
             }
             _ => 64,
@@ -58,8 +62,14 @@ impl Round {
     /// Whether it is quick enough to run in the middle of other tasks.
     pub fn is_small(&self) -> bool {
         // A table is synced.
-        self.bytes <= INLINE_BYTES_MAX && !self.ends
+        self.bytes <= INLINE_BYTES_MAX && !self.ends && !self.has_long_command
     }
+}
+
+fn has_long_command(batch: &Bytes) -> bool {
+    let is_long = |bytes: &Bytes| bytes.len() > INLINE_COMMAND_BYTES_MAX;
+    is_long(batch)
+        && pb::CommandBatch::decode(batch.clone()).is_ok_and(|all| all.commands.iter().any(is_long))
 }
 
 type Answers = Vec<(ApplyResponder<C>, Responses)>;

@@ -6,6 +6,7 @@
 //! A compaction keeps what an open snapshot still sees, and what it removes was deleted durably before (it flushes first). Of a large range
 //! it finds only the edges ([`super::discard`]). It gives way to writers ([`super::gentle`]).
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
@@ -14,6 +15,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, Range};
+use rustix::process::{Resource, getrlimit};
+
+use super::memory::SharedMemory;
 
 /// Less than this is not worth a compaction: it waits until there is more.
 const WORTH_BYTES: u64 = 16 * 1024 * 1024;
@@ -23,9 +27,11 @@ const TABLES_BETWEEN_LOOKS: usize = 64;
 const TABLES_AT_MOST: usize = 1024;
 /// No more tables arrive if none came for so long.
 const QUIET: Duration = Duration::from_secs(1);
-/// So many small files side by side are made one: those of a shard of a gigabyte and a half. Merging costs each replica more than half the processor time
-/// that it spent on taking them.
-const SMALL_FILES: usize = 384;
+/// So many small files side by side are made one: those of a shard of a gigabyte and a half that moved while nobody wrote, or while clients
+/// did. Merging costs each replica more than half the processor time that it spent on taking them, and clients feel it...
+const SMALL_FILES: RangeInclusive<usize> = 384..=1536;
+/// ... so it is put off while those of all databases would take no more than this part of the files that the process may have open.
+const OPEN_FILES_PART: usize = 4;
 /// What counts as small, in bytes. Merged ones have four times as many.
 const SMALL_BYTES: usize = 16 * 1024 * 1024;
 /// How long whoever waits for his turn may overlook that the database is closing.
@@ -38,6 +44,8 @@ pub(crate) struct Reclaimer {
     db: Arc<DB>,
     /// Held by the one database of the node that is at it.
     turn: Arc<Mutex<()>>,
+    /// How many databases the node has open.
+    databases: Arc<AtomicUsize>,
     work: Mutex<Work>,
     /// Told when there are more ranges, and when the database is closing.
     changed: Condvar,
@@ -59,11 +67,12 @@ struct Work {
 }
 
 impl Reclaimer {
-    pub fn new(db: Arc<DB>, turn: Arc<Mutex<()>>) -> Arc<Self> {
+    pub fn new(db: Arc<DB>, shared: &SharedMemory) -> Arc<Self> {
+        let (turn, databases) = (shared.reclaiming.clone(), shared.open.clone());
         // The first table after a start makes it look for what was left before.
         let tables = AtomicUsize::new(TABLES_BETWEEN_LOOKS - 1);
         let (work, changed, closing) = (Mutex::default(), Condvar::new(), AtomicBool::new(false));
-        Arc::new(Self { db, turn, work, changed, closing, tables })
+        Arc::new(Self { db, turn, databases, work, changed, closing, tables })
     }
 
     /// A table was taken over. Merges such tables if there are many, and no more arrive.
@@ -135,7 +144,8 @@ impl Reclaimer {
             let many = tables >= TABLES_BETWEEN_LOOKS;
             let scattered = if many && (quiet || tables >= TABLES_AT_MOST) {
                 self.tables.store(0, Ordering::Release);
-                scattered(self.db.live_files().unwrap_or_default())
+                let enough = small_files(self.databases.load(Ordering::Relaxed));
+                scattered(self.db.live_files().unwrap_or_default(), enough)
             } else {
                 Ranges::new()
             };
@@ -192,8 +202,15 @@ impl Reclaimer {
     }
 }
 
-/// Where many small files lie side by side in the last level.
-fn scattered(mut files: Vec<LiveFile>) -> Ranges {
+/// How many small files are worth merging on a node with so many databases.
+fn small_files(databases: usize) -> usize {
+    let allowed = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
+    let share = allowed.unwrap_or(usize::MAX) / OPEN_FILES_PART / databases.max(1);
+    share.clamp(*SMALL_FILES.start(), *SMALL_FILES.end())
+}
+
+/// Where `enough` small files lie side by side in the last level.
+fn scattered(mut files: Vec<LiveFile>, enough: usize) -> Ranges {
     let last = files.iter().map(|file| file.level).max().unwrap_or_default();
     files.retain(|file| file.level == last && last > 0);
     files.sort_unstable_by(|one, other| one.start_key.cmp(&other.start_key));
@@ -202,14 +219,14 @@ fn scattered(mut files: Vec<LiveFile>) -> Ranges {
         let (first, last) = (run.first()?.start_key.clone()?, run.last()?.end_key.clone()?);
         Some((first.into(), last.into()))
     };
-    runs.filter(|run| run.len() >= SMALL_FILES).filter_map(range).collect()
+    runs.filter(|run| run.len() >= enough).filter_map(range).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use flotilla_types::{Engine, WriteBatch};
 
-    use super::{SMALL_FILES, TABLES_BETWEEN_LOOKS};
+    use super::{SMALL_FILES, TABLES_BETWEEN_LOOKS, small_files};
 
     use crate::data::engine::DataEngine;
     use crate::data::memory::SharedMemory;
@@ -250,14 +267,17 @@ mod tests {
     #[test]
     fn tables_that_came_in_bulk_do_not_stay_many() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let data =
-            RocksData::open(dir.path(), &SharedMemory::new(1 << 20, 64 << 20), &TablesPlace::default());
-        let data = data.expect("open");
+        let memory = SharedMemory::new(1 << 20, 64 << 20);
+        // On a node with many databases.
+        memory.open.store(1 << 30, std::sync::atomic::Ordering::Relaxed);
+        let enough = small_files(1 << 30);
+        assert_eq!(enough, *SMALL_FILES.start());
+        let data = RocksData::open(dir.path(), &memory, &TablesPlace::default()).expect("open");
         let tables = || {
             let files = std::fs::read_dir(dir.path()).expect("list").flatten();
             files.filter(|file| file.file_name().to_string_lossy().ends_with(".sst")).count()
         };
-        let count = SMALL_FILES + 2 * TABLES_BETWEEN_LOOKS;
+        let count = enough + 2 * TABLES_BETWEEN_LOOKS;
         let mut most = 0;
         for table in 0..count as u64 {
             let row = |n: u64| ((table * 10 + n).to_be_bytes().to_vec().into(), noise(n, 300).into());
@@ -265,9 +285,9 @@ mod tests {
             data.take_table(&made, b"").expect("taken");
             most = most.max(tables());
         }
-        assert!(most >= SMALL_FILES, "{most} at most: nothing to merge");
+        assert!(most >= enough, "{most} at most: nothing to merge");
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-        while tables() > SMALL_FILES + TABLES_BETWEEN_LOOKS {
+        while tables() > enough + TABLES_BETWEEN_LOOKS {
             assert!(std::time::Instant::now() < deadline, "{} tables", tables());
             // Files that were merged while a table was being taken over go after the next flush.
             let mut same = WriteBatch::default();

@@ -83,7 +83,7 @@ impl RocksData {
     fn new(db: DB, memory: &SharedMemory, log_tables: TablesPlace, caches: bool) -> Self {
         memory.open.fetch_add(1, Ordering::Relaxed);
         let db = Arc::new(db);
-        let reclaimer = Reclaimer::new(db.clone(), memory.reclaiming.clone());
+        let reclaimer = Reclaimer::new(db.clone(), memory);
         let rows = Arc::new(RocksRows { db, recent: RwLock::default(), carrying: Mutex::new(()), caches });
         let loading = AtomicBool::new(false);
         Self { rows, memory: memory.clone(), carrier: Mutex::new(None), reclaimer, log_tables, loading }

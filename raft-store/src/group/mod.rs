@@ -153,7 +153,7 @@ impl<M: Machine> Group<M> {
                 // What is left of the command may be long, too.
                 Ok(table) => {
                     let fits = table.len() + bulk.command.bytes_len() < self.inner.limits.command_bytes_max;
-                    fits.then_some((bulk.command, table))
+                    fits.then(|| (bulk.command, self.inner.replica.dir.disk().stage_table(table)))
                 }
                 Err(error) => {
                     tracing::warn!(replica = %self.id(), error = %describe(&error), "rows travel one by one");

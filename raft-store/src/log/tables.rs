@@ -3,13 +3,16 @@
 //!
 //! A file is whole and synced before its entry is written, and goes after it. What a crash leaves without an entry goes when the log is
 //! opened again.
+//!
+//! All groups of a node wait for the log's one writer. So whoever makes or receives a table may write it first, under a name without meaning
+//! ([`TablesPlace::stage`]): then the writer only renames it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use flotilla_types::{WriteBatch, WriteOp};
@@ -23,6 +26,9 @@ use crate::unlink;
 const DIR: &str = "tables";
 /// What is being written.
 const UNFINISHED: &str = "unfinished";
+const STAGED: &str = "staged-";
+/// Larger tables come while no client is at work, and there it is quicker if the leader and its followers write at the same time.
+const STAGED_BYTES_MAX: usize = 2 * 1024 * 1024;
 const SUFFIX: &str = ".sst";
 /// Past the cache, disks take whole sectors only, from memory that begins at a multiple of their size. Few have larger ones.
 const SECTOR_BYTES: usize = 4096;
@@ -33,9 +39,63 @@ pub(crate) struct TablesPlace {
     dir: Arc<Mutex<PathBuf>>,
     /// How many databases take rows that no client can read yet.
     loading: Arc<AtomicUsize>,
+    staging: Arc<Staging>,
+}
+
+/// Tables that are on disk before their entries.
+#[derive(Default)]
+struct Staging {
+    fsync: AtomicBool,
+    count: AtomicU64,
+    /// By the address and the length of the table in memory: nothing else can be there while it lives.
+    files: Mutex<BTreeMap<(usize, usize), PathBuf>>,
+}
+
+impl Staging {
+    fn take(&self, table: &[u8]) -> Option<PathBuf> {
+        self.files.lock().remove(&(table.as_ptr().addr(), table.len()))
+    }
+}
+
+/// A table whose file goes with it, unless the log has taken that.
+struct Staged(Bytes, Arc<Staging>);
+
+impl AsRef<[u8]> for Staged {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        // What stays goes at the next start.
+        let _ = self.1.take(&self.0).map(|path| unlink::remove_file(&path));
+    }
 }
 
 impl TablesPlace {
+    /// Writes a table that is about to be appended, and gives the same bytes. If that fails the log's writer does it, and hears why.
+    pub fn stage(&self, table: Bytes) -> Bytes {
+        let dir = self.dir.lock().clone();
+        if table.len() > STAGED_BYTES_MAX || self.loading.load(Ordering::Relaxed) > 0 || dir == Path::new("")
+        {
+            return table;
+        }
+        let staging = &self.staging;
+        let path = dir.join(format!("{STAGED}{}", staging.count.fetch_add(1, Ordering::Relaxed)));
+        let written = File::create_new(&path).and_then(|mut file| {
+            file.write_all(&table)?;
+            if staging.fsync.load(Ordering::Relaxed) { file.sync_all() } else { Ok(()) }
+        });
+        if written.is_err() {
+            let _ = fs::remove_file(&path);
+            return table;
+        }
+        let earlier = staging.files.lock().insert((table.as_ptr().addr(), table.len()), path);
+        let _ = earlier.map(fs::remove_file);
+        Bytes::from_owner(Staged(table, staging.clone()))
+    }
+
     /// Gives the table under this key another name as well; false: it is not there (yet).
     pub fn link(&self, key: &[u8], to: &Path) -> bool {
         fs::hard_link(self.dir.lock().join(file_name(key)), to).is_ok()
@@ -55,7 +115,7 @@ impl TablesPlace {
 pub(crate) struct Tables {
     dir: PathBuf,
     fsync: bool,
-    loading: Arc<AtomicUsize>,
+    place: TablesPlace,
     /// Every table's key and how many bytes it has.
     bytes: Mutex<BTreeMap<Bytes, u64>>,
 }
@@ -78,8 +138,9 @@ impl Tables {
                 _ => fs::remove_file(file.path())?,
             }
         }
+        place.staging.fsync.store(fsync, Ordering::Relaxed);
         place.dir.lock().clone_from(&dir);
-        Ok(Self { dir, fsync, loading: place.loading.clone(), bytes: Mutex::new(bytes) })
+        Ok(Self { dir, fsync, place: place.clone(), bytes: Mutex::new(bytes) })
     }
 
     /// The table under this key.
@@ -137,8 +198,18 @@ impl Tables {
 
     /// A file that has its name is whole, and never changes: a data database may have it, too.
     fn write(&self, key: &Bytes, table: &[u8]) -> io::Result<()> {
+        let name = self.dir.join(file_name(key));
+        let staged = self.place.staging.take(table);
+        if staged.is_none_or(|staged| fs::rename(staged, &name).is_err()) {
+            fs::rename(self.write_unfinished(table)?, name)?;
+        }
+        self.bytes.lock().insert(key.clone(), table.len() as u64);
+        Ok(())
+    }
+
+    fn write_unfinished(&self, table: &[u8]) -> io::Result<PathBuf> {
         let unfinished = self.dir.join(UNFINISHED);
-        let is_loading = self.loading.load(Ordering::Relaxed) > 0;
+        let is_loading = self.place.loading.load(Ordering::Relaxed) > 0;
         let file = match is_loading.then(|| write_direct(&unfinished, table)) {
             Some(Ok(file)) => file,
             // Not every file system can. What else may have gone wrong is met here again.
@@ -151,9 +222,7 @@ impl Tables {
         if self.fsync {
             file.sync_all()?;
         }
-        fs::rename(&unfinished, self.dir.join(file_name(key)))?;
-        self.bytes.lock().insert(key.clone(), table.len() as u64);
-        Ok(())
+        Ok(unfinished)
     }
 
     /// Removes tables without entries. What cannot be removed now goes at the next start.
@@ -219,6 +288,39 @@ mod tests {
         let old = tables.take(&mut batch).expect("a sound disk");
         assert_eq!(batch.ops.len(), 1, "the rest is for the database");
         tables.remove(old);
+    }
+
+    #[test]
+    fn a_staged_table_is_written_once_and_leaves_nothing_behind() {
+        use std::os::unix::fs::MetadataExt;
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let place = TablesPlace::default();
+        let open = || Tables::open(dir.path(), true, &place, |_| Ok(false)).expect("opens");
+        let files = || {
+            let files = fs::read_dir(dir.path().join(DIR)).expect("list").flatten();
+            files.map(|file| file.metadata().expect("a file").ino()).collect::<Vec<_>>()
+        };
+        let tables = open();
+        drop(place.stage(Bytes::from(vec![1; 100])));
+        assert!(files().is_empty(), "it was never appended");
+        let table = place.stage(Bytes::from(vec![2; 100]));
+        let staged = files();
+        write(&tables, |batch| batch.put(key(1), table.clone()));
+        assert_eq!((files(), staged.len()), (staged, 1), "the same file");
+        // Appended again, or only a part of one: the writer does it.
+        let other = place.stage(Bytes::from(vec![3; 100]));
+        write(&tables, |batch| {
+            batch.put(key(2), table.clone());
+            batch.put(key(3), other.slice(..50));
+        });
+        drop(table);
+        let all = [1, 2, 3].map(|last| tables.get(&key(last)).expect("reads").expect("there").to_vec());
+        assert_eq!(all, [vec![2; 100], vec![2; 100], vec![3; 50]]);
+        // A crash; what was staged before it is not relied on.
+        let tables = open();
+        assert!(files().is_empty());
+        write(&tables, |batch| batch.put(key(4), other.clone()));
+        assert_eq!(tables.get(&key(4)).expect("reads"), Some(other));
     }
 
     #[test]

@@ -23,9 +23,10 @@ use crate::blocking::blocking;
 use crate::convert;
 use crate::data::state_machine::StateMachine;
 use crate::data::view::Replica;
+use crate::disk::Disk;
 use crate::log::replica::next;
 use crate::net::followers::follows;
-use crate::raft_types::{C, Runtime};
+use crate::raft_types::{C, Payload, Runtime};
 
 /// One replica, without the type of its machine.
 #[async_trait]
@@ -131,6 +132,18 @@ fn hasty<M: Machine>(
     })
 }
 
+/// Only this group waits while its tables are written.
+fn stage_tables(disk: &dyn Disk, mut request: AppendEntriesRequest<C>) -> AppendEntriesRequest<C> {
+    for entry in &mut request.entries {
+        if let Payload::Normal(commands) = &mut entry.payload
+            && !commands.table.is_empty()
+        {
+            commands.table = blocking(|| disk.stage_table(commands.table.clone()));
+        }
+    }
+    request
+}
+
 fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the replica has stopped: {error}"))
 }
@@ -146,6 +159,8 @@ impl<M: Machine> Handler for GroupHandler<M> {
         }
         // Both halves end with the group: openraft holds the requests in a task of its own.
         let requests = requests.take_until(self.stop.clone().cancelled_owned());
+        let disk = self.replica.dir.disk().clone();
+        let requests = requests.map(move |request| stage_tables(&*disk, request));
         let raft = self.raft.clone();
         let open = async move {
             let replies: BoxStream<'static, _> = raft.stream_append(requests).boxed();

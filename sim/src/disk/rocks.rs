@@ -60,6 +60,10 @@ impl Disk for RocksIncarnation {
         Ok(Arc::new(Database::new(self.rocks.open_data_read_only(&path)?, &self.way, dir)))
     }
 
+    fn stage_table(&self, table: Bytes) -> Bytes {
+        self.rocks.stage_table(table)
+    }
+
     fn files(&self) -> &dyn Files {
         &self.way
     }
