@@ -140,11 +140,23 @@ pub async fn reconcile<M: Machine>(group: Group<M>, performer: Arc<dyn Performer
             Some((action, result)) = reconciler.running.next() => reconciler.ended(action, result),
             () = sleep_until(wake) => if reconciler.env.faults.fires(site::RECONCILER_RESTART) { reconciler.forget() },
         }
-        sleep_until(looked + LOOK_INTERVAL).await;
+        reconciler.work_until(looked + LOOK_INTERVAL).await;
     }
 }
 
 impl<M: Machine> Reconciler<M> {
+    // A busy group spends nearly all its time between two looks. Work goes on meanwhile: writers may be waiting for it.
+    async fn work_until(&mut self, until: Instant) {
+        let mut over = pin!(sleep_until(until));
+        loop {
+            tokio::select! {
+                biased;
+                Some((action, result)) = self.running.next() => self.ended(action, result),
+                () = &mut over => return,
+            }
+        }
+    }
+
     // Starts what the state calls for; answers when to look again at the latest.
     fn look(&mut self, now: Instant) -> Instant {
         let jitter = Duration::from_millis(self.env.random.below(250));

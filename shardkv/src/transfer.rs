@@ -7,6 +7,7 @@
 //! it would call "nothing remains" what it has not seen, and bring the seal too early.
 
 use bytes::Bytes;
+use flotilla_types::engine::Rows;
 use flotilla_types::limits::VALUE_BYTES_MAX;
 use flotilla_types::planted::{self, Bug};
 use flotilla_types::{ConfigNum, EngineError, Reader, ShardId};
@@ -20,8 +21,6 @@ use crate::values::{ChangeRow, DataRow, SessionRow, sound};
 
 /// What a row costs on the wire besides its bytes.
 const ROW_OVERHEAD_BYTES: usize = 12;
-/// How many further change rows are counted to say what remains.
-const LOOK_AHEAD_ROWS: usize = 4096;
 /// To install more than this, row by row, takes longer than to commit another piece.
 const LONG_PIECE_BYTES: usize = 64 * 1024;
 /// So many changes make a piece while the copy outruns the writers. To install one the new owner reads the row that it replaces, often from
@@ -69,6 +68,7 @@ impl ShardKv {
             piece: Vec::new(),
             bytes: 0,
             bytes_max: ask.bytes_max.min(VALUE_BYTES_MAX),
+            little_bytes: self.options.limits.seal_when_bytes,
         };
         let chunk = Chunk { shard: ask.shard.get(), config: ask.config.get(), ..cutter.cut(cursor)? };
         Ok(TransferAnswer::Chunk(chunk))
@@ -84,6 +84,8 @@ struct Cutter<'r> {
     piece: Vec<Row>,
     bytes: usize,
     bytes_max: usize,
+    /// With no more than this to come, the new owner asks for the seal.
+    little_bytes: u64,
 }
 
 impl Cutter<'_> {
@@ -162,19 +164,21 @@ impl Cutter<'_> {
     // A round is over when the copy has passed all that had changed when it began, in however many pieces. It counts if it was not a
     // quarter smaller than the one before: then the copy does not catch up with the writers. The first is compared with nothing: it
     // has also what changed while the shard waited for its turn.
+    // One that would fit into the pause need not shrink, unless it is that short only because pieces are.
     fn begin_round(&self, next: &mut TransferCursor) {
         if next.counter < next.round_until {
             return;
         }
         let (sent, before) = (next.round_bytes, next.bytes_before);
-        let counts = before > 0 && sent >= before - before / 4;
+        let fits_pause = sent <= self.little_bytes && self.bytes_max as u64 > self.little_bytes;
+        let counts = before > 0 && !fits_pause && sent >= before - before / 4;
         next.rounds = next.rounds.saturating_add(u32::from(counts));
         next.round_until = self.moving.changes;
         (next.round_bytes, next.bytes_before) = (0, sent);
     }
 
     // Adds what changed after the cursor, as it is now, and moves the cursor exactly past what was added. Gives the
-    // bytes that remain beyond, as far as it looked.
+    // bytes that remain beyond.
     fn delta(&mut self, next: &mut TransferCursor) -> Result<u64, EngineError> {
         let start = RowKey::Change { home: self.home, number: next.counter.saturating_add(1) }.encode();
         let rows = self.rows;
@@ -185,15 +189,26 @@ impl Cutter<'_> {
             let value = self.present(&change)?;
             let enough = self.is_enough(next, self.piece.len() - rows_before, self.bytes - bytes_before);
             if enough || !self.fits(&change.key, value.as_ref()) {
-                let first = u64::from(change.bytes).max(1);
-                return changes.take(LOOK_AHEAD_ROWS).try_fold(first, |sum, row| {
-                    Ok(sum.saturating_add(u64::from(decode_change(row?)?.1.bytes)))
-                });
+                return self.remaining(number, &change, changes);
             }
             self.add(change.kind, change.key, value);
             next.counter = number;
         }
         Ok(0)
+    }
+
+    // The bytes of this change and those that follow. Only whether they are little must be known; the rest is taken to be like the first ones.
+    fn remaining(&self, first: u64, change: &ChangeRow, more: Rows<'_>) -> Result<u64, EngineError> {
+        let (mut seen, mut bytes) = (first, u64::from(change.bytes).max(1));
+        for row in more {
+            if bytes > self.little_bytes {
+                let all = u128::from(bytes) * u128::from(self.moving.changes.saturating_sub(first) + 1);
+                return Ok(u64::try_from(all / u128::from(seen - first + 1)).unwrap_or(u64::MAX).max(bytes));
+            }
+            let (number, change) = decode_change(row?)?;
+            (seen, bytes) = (number, bytes.saturating_add(u64::from(change.bytes)));
+        }
+        Ok(bytes)
     }
 
     // Whether a piece may end after so many changes of so many bytes: only if this round has then sent about twice as many as were made

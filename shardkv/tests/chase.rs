@@ -118,6 +118,11 @@ fn a_copy_that_is_slower_than_the_writers_ends_after_some_rounds() {
 }
 
 #[test]
+fn a_copy_whose_rounds_are_short_because_writers_overtake_it_ends_too() {
+    assert_eq!(chase(2000, 200, PIECE_BYTES).rounds, 7);
+}
+
+#[test]
 fn a_copy_that_stood_still_catches_up_again_before_the_seal() {
     const KEYS: u64 = 20_000;
     let (mut source, mut target) = owners(10);

@@ -164,6 +164,25 @@ impl Crossing {
             .await;
     }
 
+    /// Until all rows are there, the target's leader has got no more than is installed beyond the `before` bytes that it took over, and the
+    /// pieces in flight.
+    pub async fn gets_little_twice(&self, before: u64) {
+        let shard = self.shard;
+        self.cluster
+            .catch_view("all rows are there", |view| {
+                let leader = view.leader(TARGET).ok_or("nobody leads")?;
+                let Some(moving) = Self::progress(view, shard).filter(|moving| moving.step == "rows") else {
+                    return Ok(());
+                };
+                let got: u64 = leader.replica.moves.iter().map(|one| one.bytes).sum();
+                // A piece has one row here, and its cursors are a tenth of that.
+                let needed = moving.bytes_done.saturating_sub(before) * 9 / 8;
+                assert!(got <= needed + LAG_BYTES, "{got} bytes came for {moving:?}, after {before}");
+                Err(format!("{moving:?}"))
+            })
+            .await;
+    }
+
     /// Waits until the shard is served by the target and the source owes nothing.
     pub async fn arrive(&self) {
         self.cluster.wait_settled(&self.client).await;

@@ -1,10 +1,11 @@
-//! Scenario B17: a move that is interrupted finishes, and goes on from where it was. Eight representative cases of
+//! Scenario B17: a move that is interrupted finishes, and goes on from where it was. Representative cases of
 //! {source leader, source follower, target leader, target follower, controller leader} x {each step} x {kill, pause}.
 //!
 //! Each test first sees the step, then strikes, and the harness proves that the process died or stopped.
 
 use flotilla_proto::kv_v1::ShardPhase;
-use flotilla_tests::crossing::{Crossing, SOURCE, TARGET};
+use flotilla_tests::cluster::View;
+use flotilla_tests::crossing::{Crossing, SOURCE, SOURCE_NODES, TARGET};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn b17_source_leader_killed_in_mid_copy() {
@@ -13,6 +14,7 @@ async fn b17_source_leader_killed_in_mid_copy() {
     let leader = crossing.cluster.wait_leader(SOURCE).await;
     crossing.cluster.kill9(&[leader]);
     crossing.resumes_after(done).await;
+    crossing.gets_little_twice(0).await;
     // It finishes without the dead one.
     crossing.arrive().await;
     crossing.cluster.restart(&[leader]);
@@ -26,6 +28,7 @@ async fn b17_target_leader_killed_in_mid_copy() {
     let leader = crossing.cluster.wait_leader(TARGET).await;
     crossing.cluster.kill9(&[leader]);
     crossing.resumes_after(done).await;
+    crossing.gets_little_twice(done).await;
     crossing.arrive().await;
     crossing.cluster.restart(&[leader]);
     crossing.finish().await;
@@ -109,5 +112,22 @@ async fn b17_both_leaders_killed_in_mid_copy() {
     crossing.cluster.restart(&leaders);
     let view = crossing.cluster.view().await;
     assert_eq!(view.phase(TARGET, crossing.shard), ShardPhase::Serving, "{}", view.words());
+    crossing.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn b17_a_move_whose_source_is_gone_says_why_it_stands_still() {
+    let mut crossing = Crossing::prepare().await;
+    let done = crossing.to_mid_copy().await;
+    crossing.cluster.kill9(SOURCE_NODES);
+    let failing = |view: &View| {
+        let leader = view.leader(TARGET).ok_or("nobody leads")?;
+        leader.replica.moves.iter().find(|one| one.retries > 1).cloned().ok_or_else(|| view.words())
+    };
+    let failing = crossing.cluster.wait_view("its attempts fail", failing).await;
+    assert!(failing.last_error.contains("group 1") && failing.eta_ms == 0, "{failing:?}");
+    crossing.cluster.flotilla(&["status"]).await.expect(1, &["retries: group 1"]);
+    crossing.cluster.restart(SOURCE_NODES);
+    crossing.resumes_after(done).await;
     crossing.finish().await;
 }

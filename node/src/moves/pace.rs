@@ -1,7 +1,7 @@
 //! How fast moves go: slots, bytes a second, and who comes first.
 //!
 //! The cluster's settings count at once, also for a piece that waits; what they leave open is the node's own setting. While clients are
-//! at work, on this node or at the old owner, a move takes small pieces and rests after each for as long as it took: clients come first,
+//! at work, on this node or at the old owner, a move takes small pieces and rests after each for as long as it took, up to a bound: clients come first,
 //! and a large piece in the log is a pause for whoever stands behind it.
 //!
 //! A shard keeps its slot from piece to piece: were all copied in turn, each would gather changes for as long as all take. It loses it

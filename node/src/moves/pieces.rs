@@ -3,12 +3,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flotilla_proto::kv_v1::Chunk;
+use flotilla_shardkv::KvLimits;
 use flotilla_types::ShardId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A shard that has asked for no piece for so long waits for something, or its move is led elsewhere.
 const RECENT: Duration = Duration::from_secs(1);
+/// Writers will stand still for a commit more than the piece before the seal took. If that was longer than this, the moment is a bad one...
+const CALM: Duration = Duration::from_millis(10);
+/// ... and so many more pieces may be taken in the hope of a better one. With slow disks or far nodes none comes.
+const HESITATIONS_MAX: u32 = 32;
 
 /// The last pieces of the shards on their way into one group.
 #[derive(Default)]
@@ -31,6 +37,10 @@ struct Piece {
     busy_there: bool,
     /// Nothing comes after it.
     last: bool,
+    /// Little remained after the last one that came, and it was not sealed.
+    caught_up: bool,
+    /// How often the seal was put off.
+    hesitations: u32,
 }
 
 impl Piece {
@@ -54,6 +64,8 @@ impl Pieces {
             busy_here: last.is_none_or(|last| last.ops != ops),
             busy_there: last.is_some_and(|last| last.busy_there),
             last: false,
+            caught_up: last.is_some_and(|last| last.caught_up),
+            hesitations: last.map_or(0, |last| last.hesitations),
         };
         pieces.insert(shard, piece);
         (piece.busy(), piece.done)
@@ -74,11 +86,23 @@ impl Pieces {
         }
     }
 
-    /// It can be proposed; whether nothing comes after it.
-    pub fn came(&self, shard: ShardId, last: bool) {
+    /// It can be proposed.
+    pub fn came(&self, shard: ShardId, chunk: &Chunk) {
         if let Some(piece) = self.0.lock().get_mut(&shard) {
-            piece.last = last;
+            piece.last = chunk.last.is_some();
+            piece.caught_up =
+                !chunk.is_sealed() && chunk.remaining_bytes <= KvLimits::default().seal_when_bytes;
         }
+    }
+
+    /// The seal is due: whether another piece is to be taken first, because somebody writes at the old owner and things are slow just now.
+    pub fn hesitates(&self, shard: ShardId) -> bool {
+        let mut pieces = self.0.lock();
+        let Some(piece) = pieces.get_mut(&shard) else { return false };
+        let is_slow = piece.caught_up && piece.done.is_some_and(|(_, took)| took > CALM);
+        let hesitates = piece.busy_there && is_slow && piece.hesitations < HESITATIONS_MAX;
+        piece.hesitations += u32::from(hesitates);
+        hesitates
     }
 
     /// Whether what came is the last piece.
@@ -121,6 +145,26 @@ impl Pieces {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_seal_waits_for_a_quick_piece_but_not_for_ever() {
+        let (pieces, shard) = (Pieces::default(), ShardId(1));
+        let hesitates_after = async |applied, took| {
+            pieces.look(shard, 0);
+            pieces.answered(shard, applied);
+            pieces.came(shard, &Chunk::default());
+            tokio::time::advance(took).await;
+            pieces.committed(shard);
+            pieces.look(shard, 0);
+            pieces.hesitates(shard)
+        };
+        assert!(!hesitates_after(1, 2 * CALM).await, "nobody is known to write");
+        assert!(!hesitates_after(2, CALM).await, "a good moment");
+        for applied in (3..).take(HESITATIONS_MAX as usize) {
+            assert!(hesitates_after(applied, 2 * CALM).await);
+        }
+        assert!(!hesitates_after(1000, 2 * CALM).await, "it is always slow here");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn every_shard_sees_that_clients_are_at_work() {

@@ -63,9 +63,12 @@ impl Entry {
     }
 
     fn shown(&self) -> MoveProgress {
-        let MoveProgress { bytes_remaining, bytes_per_second, .. } = self.progress;
-        let eta_ms = bytes_remaining.saturating_mul(1000).checked_div(bytes_per_second).unwrap_or(0);
-        MoveProgress { eta_ms, took_ms: millis(self.started.elapsed()), ..self.progress.clone() }
+        // A move that fails has no speed, whatever it had.
+        let bytes_per_second = if self.failures > 0 { 0 } else { self.progress.bytes_per_second };
+        let remaining = self.progress.bytes_remaining;
+        let eta_ms = remaining.saturating_mul(1000).checked_div(bytes_per_second).unwrap_or(0);
+        let took_ms = millis(self.started.elapsed());
+        MoveProgress { bytes_per_second, eta_ms, took_ms, ..self.progress.clone() }
     }
 
     // An average in which what is older than the window counts for little. The first piece only starts the clock.
@@ -227,11 +230,13 @@ mod tests {
             moves.received(KEY, &piece(remaining, false), 100_000);
             moves.committed(KEY);
         }
-        moves.failed(KEY, "no answer", 0);
         let now = moves.of(GroupId(2), |_, _| true).remove(0);
         assert_eq!((now.bytes, now.bytes_remaining, now.bytes_per_second), (200_000, 800_000, 1_000_000));
         assert_eq!((now.eta_ms, now.took_ms, now.from, now.started_ms), (800, 200, 1, 42));
+        moves.failed(KEY, "no answer", 0);
+        let now = moves.of(GroupId(2), |_, _| true).remove(0);
         assert_eq!((now.step.as_str(), now.retries, now.ended), ("rows", 1, false));
+        assert_eq!((now.bytes_per_second, now.eta_ms), (0, 0), "nobody knows when it goes on");
         moves.asking(KEY, GroupId(1), true, 0);
         tokio::time::advance(Duration::from_millis(7)).await;
         moves.received(KEY, &piece(0, true), 100);

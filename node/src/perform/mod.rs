@@ -117,9 +117,10 @@ impl Performer<ShardKv> for KvPerformer {
         else {
             return None;
         };
-        let cursor = self.0.follows(chunk)?.clone();
-        // Several shards at a time keep the disk busy by themselves.
-        if !self.0.pieces.is_alone(shard) && !self.0.env.faults.fires(site::HASTY_MOVE) {
+        let cursor = pull::follows(chunk)?.clone();
+        // Clients are to stand behind one piece at most. Several shards at a time keep the disk busy by themselves.
+        let waits = self.0.pieces.busy(shard) || !self.0.pieces.is_alone(shard);
+        if waits && !self.0.env.faults.fires(site::HASTY_MOVE) {
             return None;
         }
         Some(Action::Pull { shard, config, from, cursor, seal: false })

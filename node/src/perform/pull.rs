@@ -14,6 +14,11 @@ use super::Inner;
 use crate::moves::{Key, Slot};
 use crate::reconcile::Failure;
 
+/// Where the next piece begins, if it can come while this one is committed: in the base copy.
+pub(super) fn follows(chunk: &Chunk) -> Option<&TransferCursor> {
+    chunk.next.as_ref().filter(|next| next.phase() != TransferPhase::Delta)
+}
+
 impl Inner {
     pub(super) async fn pull(
         &self,
@@ -69,31 +74,46 @@ impl Inner {
     ) -> Result<TransferAnswer, Failure> {
         let Key { shard, config, .. } = key;
         let chunk_bytes = self.give_way(shard, &cursor).await;
-        self.moves.asking(key, from, seal, self.env.clock.now_ms());
+        let hesitates = seal && self.pieces.hesitates(shard);
         let request = GetShardsDataRequest {
             gid: from.get(),
             shard: shard.get(),
             config: config.get(),
             leader: cursor.phase() == TransferPhase::Delta,
             cursor: Some(cursor),
-            seal,
+            seal: seal && !hesitates,
             bytes_max: self.env.faults.choose(site::TINY_TRANSFER_CHUNK, chunk_bytes as u64, 1),
             chunks_max: 1,
         };
-        let answer = match self.ahead.answer(&request).await {
-            Some(answer) => answer?,
-            None => self.ask(from, request.clone()).await?,
-        };
-        self.pieces.answered(shard, answer.applied);
-        let transfer = self.transfer(from, answer, seal).await?;
+        let mut transfer = self.fetch(key, from, &request, seal).await?;
+        // Nothing has changed since, so nothing is gained by waiting.
+        if hesitates && matches!(&transfer, TransferAnswer::Chunk(chunk) if chunk.rows.is_empty()) {
+            transfer = self.fetch(key, from, &GetShardsDataRequest { seal, ..request.clone() }, seal).await?;
+        }
         if let TransferAnswer::Chunk(chunk) = &transfer {
             self.ask_ahead(from, request, chunk);
-            self.pieces.came(shard, chunk.last.is_some());
+            self.pieces.came(shard, chunk);
             if chunk.last.is_some() && planted::is(Bug::DeleteBeforeInstall) {
                 drop(self.delete_at_source(shard, config, from).await);
             }
         }
         Ok(transfer)
+    }
+
+    async fn fetch(
+        &self,
+        key: Key,
+        from: GroupId,
+        request: &GetShardsDataRequest,
+        is_closing: bool,
+    ) -> Result<TransferAnswer, Failure> {
+        self.moves.asking(key, from, request.seal, self.env.clock.now_ms());
+        let answer = match self.ahead.answer(request).await {
+            Some(answer) => answer?,
+            None => self.ask(from, request.clone()).await?,
+        };
+        self.pieces.answered(key.shard, answer.applied);
+        self.transfer(from, answer, is_closing).await
     }
 
     fn ask(
@@ -105,14 +125,8 @@ impl Inner {
         async move { peers.ask(from, config, |peer| peer.get_shards_data(request.clone())).await }
     }
 
-    // Where the next piece begins, if it can come while this one is committed: in the base copy, while nobody else is at work here or there.
-    pub(super) fn follows<'a>(&self, chunk: &'a Chunk) -> Option<&'a TransferCursor> {
-        let busy = self.pieces.busy(ShardId(chunk.shard)) && !self.env.faults.fires(site::HASTY_MOVE);
-        chunk.next.as_ref().filter(|next| !busy && next.phase() != TransferPhase::Delta)
-    }
-
     fn ask_ahead(&self, from: GroupId, request: GetShardsDataRequest, chunk: &Chunk) {
-        let Some(next) = self.follows(chunk) else { return };
+        let Some(next) = follows(chunk) else { return };
         let next = GetShardsDataRequest { cursor: Some(next.clone()), ..request };
         let machine = self.group.machine();
         let awaited = |shard| machine.phase(shard) == ShardPhase::Pulling;
@@ -154,7 +168,7 @@ impl Inner {
         &self,
         from: GroupId,
         answer: GetShardsDataResponse,
-        seal: bool,
+        is_closing: bool,
     ) -> Result<TransferAnswer, Failure> {
         match answer.code() {
             Code::Ok => {}
@@ -170,7 +184,7 @@ impl Inner {
         let key = self.key(ShardId(chunk.shard), ConfigNum(chunk.config));
         self.moves.received(key, &chunk, bytes);
         // Whoever writes to the shard waits for its last piece.
-        if !seal {
+        if !is_closing {
             self.unless_taken_back(key, from, self.pace.flow(bytes)).await;
         }
         Ok(TransferAnswer::Chunk(chunk))
