@@ -4,6 +4,7 @@
 //!   ChangeReplicas            the group's leader: learner, snapshot, joint change        Placed
 //!   ------------> change ------------------------------------------------------> none ------->
 //!                   |  another ChangeReplicas that removes the node that joins: the change is turned round, or goes elsewhere
+//!                   |  or that adds the node of a plain removal: its replica stays
 //!                   |  or that replaces a lost node: it becomes part of the change
 //!                   '-> change
 //! ```
@@ -30,10 +31,17 @@ pub(crate) fn change(draft: &mut Draft<'_, '_, '_>, wish: &ChangeReplicas) -> Ve
     ensure(wish.add != wish.remove, || format!("add, remove: both name node {}; name two", wish.add))?;
     match &group.change {
         Some(running) if is_same(running, wish) => return Ok(Grant::default()),
+        Some(running) if wish.remove == 0 && removed_by(draft, running) == Some(wish.add) => {
+            check_host(draft, wish.add)
+                .map_err(|no| Refusal { message: format!("add: {}", no.message), ..no })?;
+            let next = put_back(draft, &group, running);
+            draft.put_group(next);
+            return Ok(Grant::default());
+        }
         // The change might wait for that node for ever.
         Some(_) if wish.cause() == Cause::Lost && wish.add != 0 && wish.remove != 0 => {}
         Some(running) if running.joins == 0 || wish.remove != running.joins => {
-            return Err(busy(&group, running));
+            return Err(busy(draft, &group, running));
         }
         Some(running) if wish.add == 0 => {
             let next = turned_round(draft, &group, running)?;
@@ -137,11 +145,34 @@ fn turned_round(state: &ShardCtrler, group: &GroupRecord, running: &Change) -> R
     Ok(next)
 }
 
-fn busy(group: &GroupRecord, running: &Change) -> Refusal {
+/// The node whose replica a change does nothing but remove, on somebody's wish, if its disk is still there.
+fn removed_by(state: &ShardCtrler, running: &Change) -> Option<u64> {
+    let ([replica], 0, Cause::Wish) = (&running.goes[..], running.joins, running.cause()) else {
+        return None;
+    };
+    state.directory.node(replica.node).filter(|node| node.disk == replica.disk).map(|node| node.node)
+}
+
+/// The replica that was to go stays.
+fn put_back(state: &ShardCtrler, group: &GroupRecord, running: &Change) -> GroupRecord {
+    let mut next = group.clone();
+    next.replicas.extend(&running.goes);
+    let (revision, first_new) = (state.counters.revision + 1, running.first_new);
+    let joins = running.goes.first().map_or(0, |replica| replica.node);
+    next.change = Some(Change { revision, cause: Cause::Undo.into(), joins, goes: Vec::new(), first_new });
+    next
+}
+
+fn busy(state: &ShardCtrler, group: &GroupRecord, running: &Change) -> Refusal {
     let gid = group.gid;
-    let way_out = match running.joins {
-        0 => "wait until it is done".to_owned(),
-        node => format!("wait until it is done, or take it back: flotilla ctl remove-replica {gid} {node}"),
+    let way_out = match (running.joins, removed_by(state, running)) {
+        (0, None) => "wait until it is done".to_owned(),
+        (0, Some(node)) => {
+            format!("wait until it is done, or take it back: flotilla ctl add-replica {gid} {node}")
+        }
+        (node, _) => {
+            format!("wait until it is done, or take it back: flotilla ctl remove-replica {gid} {node}")
+        }
     };
     Refusal::refused(format!("gid: group {gid} is changing already ({}); {way_out}", words(running)))
 }
