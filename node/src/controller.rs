@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
-    AdminResponse, Beat, BeatRequest, BeatResponse, Directory, HandOverRequest, HandOverResponse, Leader,
-    Placed, PlacedRequest, QueryRequest, QueryResponse, Register, RegisterRequest, Report,
-    ReportLoadsRequest, ReportRequest, Response, ShardConfig, WatchConfigRequest, WatchConfigResponse,
+    AdminResponse, Beat, BeatRequest, BeatResponse, Directory, GetCareRequest, HandOverRequest,
+    HandOverResponse, Leader, Placed, PlacedRequest, QueryRequest, QueryResponse, Register, RegisterRequest,
+    Report, ReportLoadsRequest, ReportRequest, Response, ShardConfig, WatchConfigRequest,
+    WatchConfigResponse,
 };
 use flotilla_proto::env::Environment;
 use flotilla_proto::identity::stamp;
@@ -129,6 +130,12 @@ impl ControllerClient {
     ) -> Result<HandOverResponse, Status> {
         let mut grpc = self.grpc(address)?;
         within(grpc.hand_over(stamp(request, Some(self.cluster)))).await.map(tonic::Response::into_inner)
+    }
+
+    /// Asks any node something that costs nothing, to see that it answers.
+    pub async fn call(&self, address: &str) -> Result<(), Status> {
+        let mut grpc = self.grpc(address)?;
+        within(grpc.get_care(stamp(GetCareRequest {}, Some(self.cluster)))).await.map(drop)
     }
 
     /// Tells the controller's leader what a group's shards hold and do.

@@ -44,6 +44,7 @@ fn beat_of(replicas: &Replicas) -> Beat {
         disk: node.store.identity().disk.get(),
         groups: groups.collect(),
         stopping: replicas.is_leaving(),
+        stopped: replicas.problems().keys().map(|gid| gid.get()).collect(),
     }
 }
 

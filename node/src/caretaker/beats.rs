@@ -115,6 +115,11 @@ impl Beats {
         self.0.lock().present(node).is_some_and(|beat| beat.stopping)
     }
 
+    /// Whether a node says that its replica of a group has stopped.
+    pub fn has_stopped(&self, node: u64, gid: u64) -> bool {
+        self.0.lock().present(node).is_some_and(|beat| beat.stopped.contains(&gid))
+    }
+
     /// The node that leads a group, as far as was heard.
     pub fn leader(&self, group: &GroupRecord) -> Option<u64> {
         self.0.lock().leader(group.gid, group.incarnation).map(|(node, _)| node)

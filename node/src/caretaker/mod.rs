@@ -13,6 +13,7 @@
 
 pub mod beat;
 pub mod beats;
+mod reach;
 pub mod transfer;
 
 use std::collections::BTreeMap;
@@ -33,6 +34,7 @@ use tracing::{info, warn};
 
 use crate::options::Settings;
 use crate::replicas::Local;
+use reach::Reach;
 
 /// How often to look.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,7 +85,8 @@ pub fn health(local: &Local, directory: &Directory) -> BTreeMap<u64, Health> {
 /// Runs until the group stops.
 pub async fn keep(group: Group<ShardCtrler>, local: Arc<Local>) {
     let mut progress = group.watch();
-    let mut care = Care { group, local, term: 0, uneven_since: None, crowded_since: None };
+    let reach = Reach::default();
+    let mut care = Care { group, local, term: 0, uneven_since: None, crowded_since: None, reach };
     while progress.wait_for(|progress| progress.role == Role::Leader).await.is_ok() {
         care.look().await;
         sleep_until(care.local.store.moment_in(LOOK_INTERVAL)).await;
@@ -99,6 +102,7 @@ struct Care {
     uneven_since: Option<Instant>,
     /// Since when some nodes have hosted too many replicas, and others too few.
     crowded_since: Option<Instant>,
+    reach: Reach,
 }
 
 impl Care {
@@ -111,6 +115,7 @@ impl Care {
         if self.term != term {
             // What was heard in an earlier term says nothing of who was silent since.
             (self.term, self.uneven_since, self.crowded_since) = (term, None, None);
+            self.reach = Reach::default();
             self.local.beats.begin();
         }
         let machine = self.group.machine();
@@ -118,15 +123,21 @@ impl Care {
         if !self.local.beats.is_early(nodes) {
             self.place(&machine).await;
         }
-        self.spread(&machine).await;
+        self.spread(&self.group.machine()).await;
     }
 
-    async fn place(&mut self, machine: &ShardCtrler) {
+    async fn place(&mut self, before: &ShardCtrler) {
+        let heard = health(&self.local, before.directory());
+        let unreached = self.reach.check(&self.local.controller, before.directory(), &heard).await;
+        // That may have taken a while.
+        let machine = &*self.group.machine();
         let directory = machine.directory();
         let rules = Rules::of(directory, &self.local.options.settings);
-        let health = health(&self.local, directory);
+        let mut health = health(&self.local, directory);
+        self.reach.correct(&mut health, rules.node_lost_after);
         let hold = |change: &ChangeReplicas| carried_by(machine, change);
-        let plan = placement::plan(directory, &health, rules.replica_changes_max, hold);
+        let mut plan = placement::plan(directory, &health, rules.replica_changes_max, hold);
+        plan.obstacles.extend(unreached);
         if self.local.beats.set_obstacles(&plan.obstacles) {
             plan.obstacles.iter().for_each(|obstacle| warn!("{obstacle}"));
         }

@@ -99,11 +99,15 @@ fn silent(local: &Local, node: u64) -> String {
     format!("node {node} has not been heard for {} s", local.beats.silence(node).as_secs())
 }
 
-/// The first silent one of these nodes, if the others are no majority.
-fn missed(local: &Local, nodes: &[u64]) -> Option<u64> {
-    let away: Vec<u64> = nodes.iter().copied().filter(|node| local.beats.is_silent(*node)).collect();
-    let first = *away.first()?;
-    (2 * (nodes.len() - away.len()) <= nodes.len()).then_some(first)
+/// The first of these nodes that is of no use to a group, and why, if the others are no majority.
+fn missed(local: &Local, gid: u64, nodes: &[u64]) -> Option<(u64, String)> {
+    let lack = |&node: &u64| match local.beats.has_stopped(node, gid) {
+        true => Some((node, format!("its replica on node {node} has stopped (see flotilla status)"))),
+        false => local.beats.is_silent(node).then(|| (node, silent(local, node))),
+    };
+    let away: Vec<_> = nodes.iter().filter_map(lack).collect();
+    let has_majority = 2 * (nodes.len() - away.len()) > nodes.len();
+    away.into_iter().next().filter(|_| !has_majority)
 }
 
 fn refused(machine: &ShardCtrler, message: String) -> Response {
@@ -126,8 +130,7 @@ pub fn cannot_begin(local: &Local, controller: &Group<ShardCtrler>, join: &Join)
             && group.nodes.iter().all(|node| directory.node(*node).is_some())
     };
     let mut new = join.groups.iter().filter(is_new);
-    let (gid, node) = new.find_map(|group| Some((group.gid, missed(local, &group.nodes)?)))?;
-    let why = silent(local, node);
+    let (gid, (_, why)) = new.find_map(|group| Some((group.gid, missed(local, group.gid, &group.nodes)?)))?;
     let message = format!("nodes: group {gid} would have no majority: {why}; start it, or name other nodes");
     Some(refused(&machine, message))
 }
@@ -219,8 +222,8 @@ fn unable_to_take(local: &Local, machine: &ShardCtrler, owners: &[u64]) -> Optio
 /// Why a group has no majority just now; none: it has one.
 fn without_majority(local: &Local, directory: &Directory, group: &GroupRecord) -> Option<String> {
     let nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.node).collect();
-    if let Some(node) = missed(local, &nodes) {
-        return Some(silent(local, node));
+    if let Some((_, why)) = missed(local, group.gid, &nodes) {
+        return Some(why);
     }
     // Replicas on new disks are heard, and have no vote until a majority of the old ones gives it to them.
     let wiped = group.change.as_ref().filter(|change| group.initialised && change.cause() == Cause::Wiped)?;
@@ -251,11 +254,10 @@ pub fn harm(local: &Local, controller: &Group<ShardCtrler>, change: &ChangeRepli
     }
     let stay: Vec<u64> =
         group.replicas.iter().map(|replica| replica.node).filter(|node| *node != remove).collect();
-    let first = missed(local, &stay)?;
+    let (first, why) = missed(local, gid, &stay)?;
     let message = format!(
-        "remove: without node {remove} group {gid} would have no majority: {}; bring it back, or remove that replica instead: \
-         flotilla ctl remove-replica {gid} {first}",
-        silent(local, first)
+        "remove: without node {remove} group {gid} would have no majority: {why}; bring it back, or remove that replica instead: \
+         flotilla ctl remove-replica {gid} {first}"
     );
     Some(refused(&machine, message))
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use flotilla_tests::cluster::{Cluster, eventually};
 use flotilla_tests::load::Appenders;
+use flotilla_tests::proxy::Weather;
 
 use crate::by_hand::{fill_and_purge, wait_on};
 
@@ -48,6 +49,21 @@ async fn b30_a_lost_node_is_replaced_and_comes_back_empty() {
         .await;
     appenders.stop_and_judge(&client).await;
     cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn b30_a_node_that_is_heard_but_cannot_be_reached_gets_no_replica() {
+    let builder = Cluster::builder().nodes(5).shards(4).setting("node_lost_after_ms", LOST_AFTER_MS);
+    let cluster = builder.weather(Weather::default()).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 4])]).await;
+    cluster.proxy(5).hold_answers_after(0);
+    cluster.kill9(&[4]);
+    // Node 5 hosts less.
+    wait_on(&cluster, 1, &[1, 2, 3]).await;
+    let care = client.admin().care().await.expect("the controller answers");
+    let is_told = care.obstacles.iter().any(|words| words.contains("node 5 is heard, but does not answer"));
+    assert!(is_told && cluster.proxy(5).is_holding(), "{care:?}");
 }
 
 /// A replica is being added when another one loses its disk, and then its node: the change would wait for its vote for ever.

@@ -1,9 +1,10 @@
 //! B28: what cannot be is refused, with the reason and the way out, and changes nothing.
 
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use flotilla_proto::ctrl_v1::Move;
-use flotilla_tests::cluster::{Cluster, eventually, key_of, shards_of};
+use flotilla_tests::cluster::{Cluster, View, eventually, key_of, shards_of};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn b28_impossible_changes_are_refused_with_the_way_out() {
@@ -122,4 +123,43 @@ async fn b28_no_shard_goes_to_a_group_whose_nodes_are_back_without_their_disks()
     .await;
     let run = cluster.flotilla(&["ctl", "move", &shard, "2"]).await;
     run.expect(1, &["group 2 has no majority", "has lost its disk", "name another group"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn b28_no_shard_goes_to_a_group_whose_replicas_have_stopped() {
+    let cluster = Cluster::builder().nodes(5).shards(2).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[3, 4, 5])]).await;
+    let shard = shards_of(&cluster.config(&client).await, 1)[0].to_string();
+    let hosts = |view: &View| (view.replicas(2).count() == 3).then_some(()).ok_or_else(|| view.words());
+    cluster.wait_view("all have their replicas", hosts).await;
+    cluster.kill9(&[4, 5]);
+    [4, 5].into_iter().for_each(|node| spoil_rows(&cluster.node(node).data().join("data")));
+    cluster.restart(&[4, 5]);
+    let stopped = |view: &View| view.replicas(2).filter(|seen| seen.replica.role == "stopped").count() == 2;
+    cluster
+        .wait_view("both have stopped", |view| stopped(view).then_some(()).ok_or_else(|| view.words()))
+        .await;
+    let since = Instant::now();
+    eventually("both have said so", Duration::from_secs(30), async || {
+        let passed = since.elapsed();
+        let care = client.admin().care().await.map_err(|error| error.to_string())?;
+        // A beat that arrived first may have been made before.
+        let said = care.nodes.iter().all(|node| Duration::from_millis(node.silent_ms + 1500) < passed);
+        said.then_some(()).ok_or_else(|| format!("{:?}", care.nodes))
+    })
+    .await;
+    let run = cluster.flotilla(&["ctl", "move", &shard, "2"]).await;
+    run.expect(1, &["group 2 has no majority", "on node 4 has stopped", "name another group"]);
+}
+
+/// No database below this directory can be opened any more.
+fn spoil_rows(dir: &Path) {
+    for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
+        if entry.path().is_dir() {
+            spoil_rows(&entry.path());
+        } else if entry.file_name() == "CURRENT" {
+            std::fs::write(entry.path(), "rot").expect("it can be written");
+        }
+    }
 }

@@ -42,7 +42,7 @@ fn nodes() -> Vec<Valid> {
     let register = Register { cluster, node: NOBODY, disk: 3, address, zone };
     let group =
         beat::Group { gid: 1, leads: true, term: u64::MAX, lags: [(1, 2)].into(), ..Default::default() };
-    let beat = Beat { node: NOBODY, disk: 3, groups: vec![group], stopping: true };
+    let beat = Beat { node: NOBODY, disk: 3, groups: vec![group], stopping: true, stopped: vec![1] };
     vec![
         ctrl("Register", &RegisterRequest { register: Some(register) }),
         ctrl("Drain", &DrainRequest { request_id: 6, drain: Some(Drain { node: NOBODY, undo: false }) }),
