@@ -1,9 +1,11 @@
 //! Balancing by itself, where the cluster's settings ask for it: a few shards at a time, and after each such step a while of peace, in
-//! which the averages learn what the shards do at their new places.
+//! which the averages learn what the shards do at their new places. A shard that was sent away is left in peace for much longer: load that
+//! swings to and fro is not followed, and a move that somebody cancelled is not ordered again at once.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{Move, MoveMany};
+use flotilla_proto::ctrl_v1::{Move, MoveMany, PlannedMove};
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::Command;
@@ -21,10 +23,29 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 const PEACE_SECONDS: u64 = 120;
 /// So many shards move at a time.
 const MOVES_AT_A_TIME: usize = 8;
+/// A shard rests for so many times the peace: an hour, if the settings do not say.
+const REST_FACTOR: u32 = 30;
+
+/// When shards were last sent away from here. Another leader of the controller does not know.
+#[derive(Default)]
+struct Sent(BTreeMap<u32, Instant>);
+
+impl Sent {
+    /// The first moves of a plan, without those of shards that rest. No others take their place: they would be more, and come back as well.
+    fn due(&mut self, planned: &[PlannedMove], rest: Duration) -> Vec<Move> {
+        self.0.retain(|_, at| at.elapsed() < rest);
+        let due = planned.iter().filter(|one| !self.0.contains_key(&one.shard));
+        due.take(MOVES_AT_A_TIME).map(|one| Move { shard: one.shard, gid: one.to }).collect()
+    }
+
+    fn note(&mut self, moves: &[Move]) {
+        self.0.extend(moves.iter().map(|one| (one.shard, Instant::now())));
+    }
+}
 
 /// Runs until the node stops; works while it leads the controller.
 pub async fn balance(replicas: Replicas) {
-    let mut seen = (0, Instant::now());
+    let (mut seen, mut sent) = ((0, Instant::now()), Sent::default());
     loop {
         sleep(LOOK_INTERVAL).await;
         let leading = replicas.controller().filter(Group::is_leader);
@@ -40,23 +61,28 @@ pub async fn balance(replicas: Replicas) {
         }
         let peace = Duration::from_secs(settings.rebalance_pause_seconds.unwrap_or(PEACE_SECONDS));
         if settings.auto_rebalance == Some(1) && seen.1.elapsed() >= peace {
-            step(&replicas, &group, &machine).await;
+            step(&replicas, &group, &machine, &mut sent, peace.saturating_mul(REST_FACTOR)).await;
         }
     }
 }
 
-async fn step(replicas: &Replicas, group: &Group<ShardCtrler>, machine: &ShardCtrler) {
+async fn step(
+    replicas: &Replicas,
+    group: &Group<ShardCtrler>,
+    machine: &ShardCtrler,
+    sent: &mut Sent,
+    rest: Duration,
+) {
     let planned = plan(machine, &replicas.node().reports, 0);
     if !planned.refusal.is_empty() {
         return debug!(why = planned.refusal, "nothing is planned");
     }
-    let few = planned.moves.iter().take(MOVES_AT_A_TIME);
-    let moves: Vec<Move> = few.map(|one| Move { shard: one.shard, gid: one.to }).collect();
+    let moves = sent.due(&planned.moves, rest);
     if moves.is_empty() {
         return;
     }
     let (planned, ordered) = (planned.moves.len(), moves.len());
-    let wish = MoveMany { base: machine.latest().num, moves };
+    let wish = MoveMany { base: machine.latest().num, moves: moves.clone() };
     if let Some(refusal) = care::cannot_move_many(replicas.node(), group, &wish) {
         return debug!(why = refusal.message, "the shards could not arrive");
     }
@@ -64,9 +90,45 @@ async fn step(replicas: &Replicas, group: &Group<ShardCtrler>, machine: &ShardCt
     // What fails is planned anew.
     match group.propose(Command { request_id: 0, now_ms: group.stamp().await, kind }).await {
         Ok(response) if response.message.is_empty() => {
+            sent.note(&moves);
             info!(config = response.config, ordered, planned, "shards move by weight");
         }
         Ok(response) => debug!(why = response.message, "the moves were refused"),
         Err(error) => debug!(%error, "the moves were not ordered"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use flotilla_shardctrler::plan::{self, Load};
+
+    use super::*;
+
+    /// How many shards are moved in an hour in which, at each step, those of the fuller group are hot.
+    async fn moves_in_an_hour(rest: Duration) -> usize {
+        let (mut owners, mut sent, mut count) = (vec![1, 1, 2, 2], Sent::default(), 0);
+        for _ in 0..REST_FACTOR {
+            let fuller = if owners.iter().filter(|owner| **owner == 1).count() >= 2 { 1 } else { 2 };
+            let load = |owner: &u64| Load { bytes: 0, milli_ops: u64::from(*owner == fuller) << 30 };
+            let loads: Vec<Load> = owners.iter().map(load).collect();
+            let planned = plan::plan(&owners, &loads, &BTreeSet::from([1, 2]), 20).moves.into_iter();
+            let planned =
+                planned.map(|one| PlannedMove { shard: one.shard, to: one.to, ..Default::default() });
+            let moves = sent.due(&planned.collect::<Vec<_>>(), rest);
+            sent.note(&moves);
+            moves.iter().for_each(|one| owners[one.shard as usize] = one.gid);
+            count += moves.len();
+            tokio::time::advance(Duration::from_secs(PEACE_SECONDS)).await;
+        }
+        count
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn load_that_swings_moves_no_shard_twice_in_an_hour() {
+        assert!(moves_in_an_hour(Duration::ZERO).await >= 30, "each step would move something");
+        let moves = moves_in_an_hour(Duration::from_secs(PEACE_SECONDS) * REST_FACTOR).await;
+        assert!((1..=4).contains(&moves), "{moves} moves of four shards");
     }
 }
