@@ -25,9 +25,9 @@ impl Replicas {
         &self.stopping
     }
 
-    /// Clients' streams of operations.
-    pub fn streams(&self) -> &TaskTracker {
-        &self.streams
+    /// Clients' calls and streams that are in work: replicas stay open for them.
+    pub fn calls(&self) -> &TaskTracker {
+        &self.calls
     }
 
     /// Whether the node is about to stop.
@@ -67,8 +67,8 @@ impl Replicas {
         *self.farewell.write() = leaders.collect();
         self.stopping.cancel();
         // What this node had in its logs when it led is answered once the next leaders have committed it.
-        self.streams.close();
-        let _ = timeout(LEAVE_MAX, self.streams.wait()).await;
+        self.calls.close();
+        let _ = timeout(LEAVE_MAX, self.calls.wait()).await;
         let all = std::mem::take(&mut *self.running.write());
         futures::future::join_all(all.into_values().map(|running| running.stop(&self.node.raft))).await;
     }

@@ -47,6 +47,7 @@ type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 #[tonic::async_trait]
 impl ShardKvService for Kv {
     async fn command(&self, request: Request<CommandRequest>) -> Result<Response<CommandResponse>, Status> {
+        let _in_work = self.commands.replicas().calls().token();
         let reply = self.commands.command(request.get_ref()).await;
         Ok(Response::new(CommandResponse { reply: Some(reply) }))
     }
@@ -55,6 +56,7 @@ impl ShardKvService for Kv {
         &self,
         request: Request<CommandBatchRequest>,
     ) -> Result<Response<CommandBatchResponse>, Status> {
+        let _in_work = self.commands.replicas().calls().token();
         let commands = request.into_inner().commands;
         if commands.len() > BATCH_OPS_MAX {
             return Err(super::stream::too_many(commands.len()));
@@ -77,6 +79,7 @@ impl ShardKvService for Kv {
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
+        let _in_work = self.commands.replicas().calls().token();
         let request = request.into_inner();
         let response = match scan_of(&request) {
             Ok(scan) => {

@@ -34,9 +34,9 @@ pub fn serve(
     in_flight_max: usize,
 ) -> impl Stream<Item = Result<CommandStreamResponse, Status>> + Send {
     let (sender, receiver) = mpsc::channel(ANSWERS_MAX);
-    let (spawner, streams) =
-        (commands.replicas().node().env.spawner.clone(), commands.replicas().streams().clone());
-    spawner.spawn(streams.track_future(run(commands, requests, in_flight_max, sender)));
+    let (spawner, calls) =
+        (commands.replicas().node().env.spawner.clone(), commands.replicas().calls().clone());
+    spawner.spawn(calls.track_future(run(commands, requests, in_flight_max, sender)));
     tokio_stream::wrappers::ReceiverStream::new(receiver)
 }
 
