@@ -80,6 +80,11 @@ impl Tally {
         }
     }
 
+    /// How many times were collected and not taken yet.
+    pub fn count(&self) -> u64 {
+        self.parts.iter().map(|part| part.lock().len()).sum()
+    }
+
     /// How many operations failed.
     pub fn errors(&self) -> u64 {
         self.errors.load(Ordering::Relaxed)

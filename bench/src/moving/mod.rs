@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   fill a shard; then, over and over:
-//!     the shard moves to the other of two groups  -->  until all is settled  -->  as long a while of peace (the baseline)
+//!     the shard moves to the other of two groups  -->  until all is settled, and a while more  -->  as long a peace (the baseline)
 //!   meanwhile, on a schedule: writes to the moving shard, and writes to all others
 //! ```
 //!
@@ -65,7 +65,7 @@ pub struct MovePlan {
     pub other_rate: f64,
     /// How long each of these is.
     pub value_bytes: usize,
-    /// How long it is measured without a move after each move at least.
+    /// How long after each move what clients see still counts as its doing; without clients, the rest before each.
     pub peace: Duration,
     /// Whether the shard was filled by an earlier run.
     pub filled: bool,
@@ -93,7 +93,7 @@ impl MovePlan {
                 "--keys must be from 1 to 10000000",
             ),
             ((16..=1 << 20).contains(&self.value_bytes), "--value-size must be from 16 to 1048576"),
-            (!self.peace.is_zero(), "--peace must be some time: the baseline is measured in it"),
+            (!self.peace.is_zero(), "--peace must be some time: tidying up belongs to a move"),
         ];
         match wrong.iter().find(|(good, _)| !good) {
             Some((_, words)) => Err(BenchError::Plan((*words).to_owned())),
@@ -244,8 +244,11 @@ async fn one_move(plan: &MovePlan, mover: &Mover, probers: [&Prober; 2]) -> Resu
     let took = start.elapsed();
     mover.settle(config).await?;
     let settled = start.elapsed();
-    let (during, handover) = (close(during), probers[0].handover());
+    let (handover, writes) = (probers[0].handover(), during[0].writes());
+    // What is tidied up now is the move's doing, and is not to make the baseline worse.
+    tokio::time::sleep(plan.peace).await;
+    let (during, watched) = (close(during), start.elapsed());
     let peace = windows();
-    tokio::time::sleep(plan.peace.max(settled)).await;
-    Ok(Moved { took, settled, handover, peace: close(peace), during })
+    tokio::time::sleep(watched).await;
+    Ok(Moved { took, settled, writes, handover, peace: close(peace), during })
 }

@@ -148,6 +148,11 @@ impl Prober {
 }
 
 impl Window {
+    /// Writes acknowledged so far.
+    pub fn writes(&self) -> u64 {
+        self.tally.count()
+    }
+
     /// It ends; what is still under way counts for the next one, but its silence counts here.
     pub fn close(self) -> Seen {
         self.tally.gap_until(self.shared.now());

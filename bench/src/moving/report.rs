@@ -16,6 +16,8 @@ pub struct Moved {
     pub took: Duration,
     /// From the request until nobody owed anything any more.
     pub settled: Duration,
+    /// Writes that the shard acknowledged until then.
+    pub writes: u64,
     /// From the old owner's last acknowledgement to the new one's first.
     pub handover: Duration,
     /// What was seen afterwards, for as long, without a move.
@@ -30,7 +32,7 @@ impl fmt::Display for Moved {
         write!(
             f,
             "served by its new owner after {:.2} s, settled after {:.2} s, hand-over {:.1} ms, longest gap {:.1} ms ({:.1} ms without a \
-             move), others' {:.1} ms ({:.1} ms)",
+             move), others' {:.1} ms ({:.1} ms), their p99 {:.1} ms ({:.1} ms)",
             self.took.as_secs_f64(),
             self.settled.as_secs_f64(),
             ms(self.handover),
@@ -38,6 +40,8 @@ impl fmt::Display for Moved {
             ms(self.peace[0].gap),
             ms(others.gap),
             ms(self.peace[1].gap),
+            others.p99_us as f64 / 1e3,
+            self.peace[1].p99_us as f64 / 1e3,
         )
     }
 }
@@ -63,6 +67,10 @@ pub struct MoveReport {
     pub other_gap_max_ms: f64,
     /// The same without moves.
     pub baseline_gap_max_ms: f64,
+    /// The longest time without an acknowledgement of the other shards, in the move in the middle.
+    pub other_gap_p50_ms: f64,
+    /// The same without moves.
+    pub baseline_gap_p50_ms: f64,
     /// The longest time without an acknowledgement of the moving shard without moves.
     pub baseline_pause_max_ms: f64,
     /// Writes a second that the shard acknowledged while it moved: fewer than planned if it slowed its writers, or could take no more.
@@ -105,8 +113,10 @@ impl MoveReport {
             pause_max_ms: worst(|one| ms(one.during[0].gap)),
             other_gap_max_ms: worst(|one| ms(one.during[1].gap)),
             baseline_gap_max_ms: worst(|one| ms(one.peace[1].gap)),
+            other_gap_p50_ms: middle(moved.iter().map(|one| ms(one.during[1].gap)).collect()),
+            baseline_gap_p50_ms: middle(moved.iter().map(|one| ms(one.peace[1].gap)).collect()),
             baseline_pause_max_ms: worst(|one| ms(one.peace[0].gap)),
-            moving_writes_per_s: moved.iter().map(|one| one.during[0].writes as f64).sum::<f64>()
+            moving_writes_per_s: moved.iter().map(|one| one.writes as f64).sum::<f64>()
                 / moved.iter().map(|one| one.settled.as_secs_f64()).sum::<f64>(),
             moving_p99_ms: moved.iter().map(|one| p99(&one.during[0])).fold(0.0, f64::max),
             other_p99_ms: moved.iter().map(|one| p99(&one.during[1])).fold(0.0, f64::max),

@@ -37,7 +37,7 @@ pub struct MoveArgs {
     /// Length of these writes, in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 256)]
     value_size: usize,
-    /// How long to measure without a move after each move at least, for comparison: otherwise as long as the move took
+    /// How long after each move what clients see still counts as its doing; then as long as all that is measured without one
     #[arg(long, default_value = "3s", value_parser = duration::parse)]
     peace: Duration,
     /// The shard is filled from an earlier run with the same --shard-bytes
@@ -114,8 +114,15 @@ fn show(report: &MoveReport) -> Result<()> {
         report.pause_p50_ms, report.pause_max_ms, report.baseline_pause_max_ms, report.moving_p99_ms
     ))?;
     output::line(format_args!(
-        "other shards: longest gap {:.1} ms, {:.1} ms without moves; p99 {:.1} ms, {:.1} ms without moves",
-        report.other_gap_max_ms, report.baseline_gap_max_ms, report.other_p99_ms, report.baseline_p99_ms
+        "other shards: longest gap {:.1} ms (p50), {:.1} ms (worst); without moves {:.1} ms, {:.1} ms",
+        report.other_gap_p50_ms,
+        report.other_gap_max_ms,
+        report.baseline_gap_p50_ms,
+        report.baseline_gap_max_ms
+    ))?;
+    output::line(format_args!(
+        "other shards: p99 {:.1} ms, {:.1} ms without moves",
+        report.other_p99_ms, report.baseline_p99_ms
     ))?;
     if report.baseline_p99_ms > BEHIND_MS {
         output::line(
