@@ -14,6 +14,7 @@ use super::failed;
 use crate::args::Common;
 use crate::cluster_dir::ClusterDir;
 use crate::progress::Progress;
+use crate::status::judge;
 use crate::{exit, output, probe, process, stop, up};
 
 /// How long the cluster may take to be whole again.
@@ -187,7 +188,7 @@ impl Bench<'_> {
         let started = Instant::now();
         loop {
             let view = probe::view(&self.common.endpoints.0, self.common.timeout).await;
-            let whole = view.is_ok_and(|view| is_whole(&view));
+            let whole = view.is_ok_and(|view| judge(&view).problems.is_empty());
             if whole {
                 return Ok(());
             }
@@ -199,17 +200,4 @@ impl Bench<'_> {
             tokio::time::sleep(LOOK_INTERVAL).await;
         }
     }
-}
-
-fn is_whole(view: &probe::View) -> bool {
-    let groups = view.directory.groups.iter().filter(|group| group.state() != GroupState::TornDown);
-    view.directory.revision > 0
-        && groups.into_iter().all(|group| {
-            let last = view.leader(group.gid).map_or(u64::MAX, |(_, leader)| leader.committed);
-            let fit = |replica: &Replica| {
-                let mut own = view.replicas(group.gid).filter(|(node, _)| *node == replica.node);
-                own.any(|(_, own)| own.leader_node != 0 && own.applied + 1000 >= last)
-            };
-            last != u64::MAX && group.replicas.iter().all(fit)
-        })
 }

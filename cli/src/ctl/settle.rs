@@ -1,5 +1,6 @@
 //! After a change is committed: says so, and waits until every group has carried it out if that was asked for.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -8,7 +9,7 @@ use serde_json::json;
 
 use crate::args::Common;
 use crate::progress::Progress;
-use crate::status::{judge, moving};
+use crate::status::{Moving, judge, moving};
 use crate::{duration, exit, output, probe};
 
 /// How often to look.
@@ -46,11 +47,11 @@ pub async fn until_settled(
     limit: Option<Duration>,
 ) -> Result<()> {
     let progress = Progress::copying();
-    let started = Instant::now();
+    let (started, mut copied) = (Instant::now(), Copied::default());
     loop {
         let waiting = match probe::view(&common.endpoints.0, common.timeout).await {
             Ok(view) => {
-                let (done, total) = copied(&view);
+                let (done, total) = copied.see(&moving(&view));
                 progress.reach(done, total);
                 match waiting_for(&view, config, leaving) {
                     Some(what) => what,
@@ -70,11 +71,19 @@ pub async fn until_settled(
     }
 }
 
-/// How much of what is on its way has arrived, and how much it is.
-fn copied(view: &probe::View) -> (u64, u64) {
-    let moves = moving(view);
-    let done: u64 = moves.iter().map(|one| one.bytes_done).sum();
-    (done, moves.iter().map(|one| one.bytes_remaining).sum::<u64>().saturating_add(done))
+/// How large the shards are that were seen on their way.
+#[derive(Default)]
+struct Copied(BTreeMap<u32, u64>);
+
+impl Copied {
+    /// How much has arrived, and how much it is. A shard that is no longer on its way counts as arrived.
+    fn see(&mut self, moves: &[Moving]) -> (u64, u64) {
+        for one in moves.iter().filter(|one| one.bytes_remaining > 0) {
+            self.0.insert(one.shard, one.bytes_done.saturating_add(one.bytes_remaining));
+        }
+        let total: u64 = self.0.values().sum();
+        (total.saturating_sub(moves.iter().map(|one| one.bytes_remaining).sum()), total)
+    }
 }
 
 /// What is still to be done; none: everything settled.
@@ -109,6 +118,20 @@ fn waiting_for(view: &probe::View, config: u64, leaving: &[u64]) -> Option<Strin
 mod tests {
     use super::*;
     use flotilla_proto::ctrl_v1::ShardConfig;
+
+    #[test]
+    fn shards_that_have_arrived_stay_in_the_bar() {
+        let shard = |shard, bytes_done, bytes_remaining| Moving {
+            shard,
+            bytes_done,
+            bytes_remaining,
+            ..Moving::default()
+        };
+        let mut copied = Copied::default();
+        assert_eq!(copied.see(&[shard(1, 60, 40), shard(2, 0, 50)]), (60, 150));
+        assert_eq!(copied.see(&[shard(1, 0, 0), shard(2, 10, 40)]), (110, 150), "its old owner deletes");
+        assert_eq!(copied.see(&[]), (150, 150));
+    }
 
     #[test]
     fn settled_means_every_group_and_the_gone_are_gone() {

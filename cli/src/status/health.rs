@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
-use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
+use flotilla_proto::kv_v1::{ReplicaStatus, ShardPhase, ShardStatus};
 
 use crate::probe::View;
 use crate::table::ranges;
+
+/// So many entries a replica may be behind. Nodes answer at different moments, so a busy group always shows some.
+const BEHIND_MAX: u64 = 1000;
 
 /// The judgement on a [`View`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -50,15 +53,16 @@ pub fn judge(view: &View) -> Health {
 }
 
 fn judge_nodes(view: &View, health: &mut Health) {
-    // A drained node that hosts nothing may be gone for good.
-    let needed = |node: u64| {
-        let drained = view.directory.node(node).is_some_and(|record| record.drained);
-        !drained || groups(view).any(|group| group.is_on(node))
-    };
-    for seen in view.nodes.iter().filter(|seen| needed(seen.node)) {
-        if let Err(why) = &seen.status {
-            let name = if seen.node == 0 { "a node".to_owned() } else { format!("node {}", seen.node) };
-            health.problems.push(format!("{name} ({}) is unreachable: {why}", seen.address));
+    for seen in &view.nodes {
+        let (Err(why), node) = (&seen.status, seen.node) else { continue };
+        let name = if node == 0 { "a node".to_owned() } else { format!("node {node}") };
+        let problem = format!("{name} ({}) is unreachable: {why}", seen.address);
+        match view.directory.node(node).filter(|_| !groups(view).any(|group| group.is_on(node))) {
+            Some(empty) if empty.drained => {}
+            Some(_) => health.problems.push(format!(
+                "{problem}; it hosts nothing, and if it is gone for good: flotilla ctl drain {node}"
+            )),
+            None => health.problems.push(problem),
         }
     }
 }
@@ -90,8 +94,23 @@ fn judge_group(view: &View, group: &GroupRecord, health: &mut Health) {
                 let why = if found.problem.is_empty() { "no reason given" } else { &found.problem };
                 health.problems.push(format!("{name} on node {node} ({}): {why}", found.role));
             }
-            Some(_) => {}
+            Some((_, found)) => {
+                let lack = view.leader(group.gid).and_then(|(_, leader)| lack(found, leader));
+                health.problems.extend(lack.map(|lack| format!("{name} on node {node} {lack}")));
+            }
         }
+    }
+}
+
+/// Why a replica could not stand in for another one just now: whoever restarts nodes one after the other must wait for it.
+fn lack(replica: &ReplicaStatus, leader: &ReplicaStatus) -> Option<String> {
+    let behind = leader.committed.saturating_sub(replica.applied);
+    if replica.leader_node == 0 {
+        Some("has not heard from its leader".to_owned())
+    } else if replica.last_log.max(replica.applied) < leader.purged {
+        Some("needs a snapshot".to_owned())
+    } else {
+        (behind > BEHIND_MAX).then(|| format!("is {behind} entries behind"))
     }
 }
 
@@ -147,7 +166,7 @@ mod tests {
     use super::*;
     use crate::probe::Seen;
     use flotilla_proto::ctrl_v1::{NodeRecord, Replica, ShardConfig};
-    use flotilla_proto::kv_v1::{GetStatusResponse, GroupStatus, ReplicaStatus};
+    use flotilla_proto::kv_v1::{GetStatusResponse, GroupStatus};
 
     fn shard(shard: u32, phase: ShardPhase) -> ShardStatus {
         ShardStatus { shard, phase: phase.into(), ..ShardStatus::default() }
@@ -155,7 +174,8 @@ mod tests {
 
     fn leader(gid: u64, shards: Vec<ShardStatus>) -> ReplicaStatus {
         let group = Some(GroupStatus { shards, ..GroupStatus::default() });
-        ReplicaStatus { gid, member: gid, role: "leader".into(), term: 1, group, ..ReplicaStatus::default() }
+        let role = "leader".into();
+        ReplicaStatus { gid, member: gid, role, term: 1, leader_node: 1, group, ..ReplicaStatus::default() }
     }
 
     /// One node; groups 1 and 2 with a replica each on it.
@@ -191,6 +211,24 @@ mod tests {
         assert!(problems.contains("group 2 has no leader"), "{problems}");
         assert!(problems.contains("shard 1 is not served: group 2 owns"), "{problems}");
         assert!(problems.contains("shard 2 is not served: no group has joined"), "{problems}");
+    }
+
+    #[test]
+    fn a_replica_that_could_not_stand_in_for_another_is_not_well() {
+        let problems = |leader_node, applied| {
+            let led = leader(1, vec![shard(0, ShardPhase::Serving)]);
+            let led = ReplicaStatus { committed: 5000, applied: 5000, purged: 2000, ..led };
+            let mut view = view(vec![1], vec![led, leader(2, vec![])]);
+            view.directory.groups[0].replicas.push(Replica { node: 2, member: 9, disk: 0 });
+            let own = ReplicaStatus { gid: 1, member: 9, leader_node, applied, ..ReplicaStatus::default() };
+            let status = GetStatusResponse { node: 2, replicas: vec![own], ..GetStatusResponse::default() };
+            view.nodes.push(Seen { node: 2, address: "b:1".into(), status: Ok(status) });
+            judge(&view).problems.join("\n")
+        };
+        assert_eq!(problems(1, 4000), "");
+        assert_eq!(problems(1, 3999), "group 1 on node 2 is 1001 entries behind");
+        assert_eq!(problems(1, 1999), "group 1 on node 2 needs a snapshot");
+        assert_eq!(problems(0, 5000), "group 1 on node 2 has not heard from its leader");
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::args::Common;
 use crate::{exit, output, probe};
 
 pub use health::{Health, group_name, groups, judge};
-pub use moving::{history, moving};
+pub use moving::{Moving, history, moving};
 pub use text::state_name;
 
 /// `flotilla status`.

@@ -6,7 +6,7 @@ use super::health::{groups, shards};
 use crate::probe::View;
 
 /// A shard on its way, or arrived with work left behind.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Moving {
     /// Which shard.
     pub shard: u32,
@@ -50,6 +50,12 @@ pub fn moving(view: &View) -> Vec<Moving> {
     }
     for one in &mut found {
         one.slowed_ms = slowed_ms(view, one);
+        // Before the first piece only the old owner knows how much there is.
+        if (one.bytes_done, one.bytes_remaining) == (0, 0) {
+            let there = shards(view, one.from).iter().find(|shard| shard.shard == one.shard);
+            let leaving = there.filter(|shard| shard.phase() == ShardPhase::BePulling);
+            one.bytes_remaining = leaving.map_or(0, |shard| shard.bytes);
+        }
     }
     for group in groups(view) {
         for shard in shards(view, group.gid) {

@@ -165,6 +165,7 @@ fn moves(moving: &[Moving]) -> String {
     for one in moving {
         let mut trouble = match one.retries {
             0 => String::new(),
+            retries if one.last_error.is_empty() => format!("goes on after {retries} retries"),
             retries => format!("{retries} retries: {}", one.last_error),
         };
         if one.slowed_ms > 0 {
