@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use flotilla_client::Client;
 use flotilla_proto::ctrl_v1::Move;
 use flotilla_tests::cluster::{Cluster, View, eventually, key_of, shards_of};
 
@@ -100,12 +101,18 @@ async fn b28_a_group_never_loses_its_majority_to_a_wish() {
     cluster.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn b28_no_shard_goes_to_a_group_whose_nodes_are_back_without_their_disks() {
+/// Group 1 on nodes 1 to 3, group 2 on nodes 3 to 5; and a shard of the first, as the command line takes it.
+async fn two_groups() -> (Cluster, Client, String) {
     let cluster = Cluster::builder().nodes(5).shards(2).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[3, 4, 5])]).await;
     let shard = shards_of(&cluster.config(&client).await, 1)[0].to_string();
+    (cluster, client, shard)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn b28_no_shard_goes_to_a_group_whose_nodes_are_back_without_their_disks() {
+    let (cluster, client, shard) = two_groups().await;
     eventually("group 2 has reported", Duration::from_secs(30), async || {
         let directory = cluster.directory(&client).await;
         let known = directory.group(2).is_some_and(|group| group.initialised);
@@ -127,10 +134,7 @@ async fn b28_no_shard_goes_to_a_group_whose_nodes_are_back_without_their_disks()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn b28_no_shard_goes_to_a_group_whose_replicas_have_stopped() {
-    let cluster = Cluster::builder().nodes(5).shards(2).start().await;
-    let client = cluster.client().await;
-    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[3, 4, 5])]).await;
-    let shard = shards_of(&cluster.config(&client).await, 1)[0].to_string();
+    let (cluster, client, shard) = two_groups().await;
     let hosts = |view: &View| (view.replicas(2).count() == 3).then_some(()).ok_or_else(|| view.words());
     cluster.wait_view("all have their replicas", hosts).await;
     cluster.kill9(&[4, 5]);
