@@ -48,7 +48,7 @@ pub struct Settings {
     pub election_min_ms: u64,
     /// The longest one; also the leader's lease.
     pub election_max_ms: u64,
-    /// A snapshot is taken, and the log before it dropped, after so many entries...
+    /// A snapshot is taken, and the log before it dropped, after at most so many entries...
     pub snapshot_log_entries: u64,
     /// ... or so many bytes of log.
     pub snapshot_log_bytes: u64,

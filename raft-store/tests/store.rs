@@ -183,7 +183,8 @@ async fn a_log_that_begins_behind_the_last_snapshot_gets_another_one() {
     write(35).await;
     eventually("there is a snapshot", || node.group.status().snapshot.is_some()).await;
     let short = crash_image(dir.path());
-    write(15).await;
+    // Too few for another one to be due anyway.
+    write(5).await;
     let applied = node.group.status().progress.applied;
     node.stop().await;
     std::fs::remove_dir_all(dir.path().join("log")).expect("remove");
@@ -195,7 +196,7 @@ async fn a_log_that_begins_behind_the_last_snapshot_gets_another_one() {
     eventually("the snapshot reaches as far", || again.group.status().snapshot >= applied).await;
     eventually("it leads", || again.group.is_leader()).await;
     let Ok(Answer::Value(Some(value))) = again.group.read(Query::Get("a")).await else { panic!("no value") };
-    assert_eq!(value.len(), 50);
+    assert_eq!(value.len(), 40);
     again.stop().await;
 }
 

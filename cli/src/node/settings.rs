@@ -29,7 +29,7 @@ pub struct SettingFlags {
     /// The longest one; also the leader's lease
     #[arg(long, env = "FLOTILLA_ELECTION_MAX_MS", value_name = "MS")]
     election_max_ms: Option<u64>,
-    /// Take a snapshot, and drop the log before it, after so many entries
+    /// Take a snapshot, and drop the log before it, after at most so many entries
     #[arg(long, env = "FLOTILLA_SNAPSHOT_LOG_ENTRIES", value_name = "N")]
     snapshot_log_entries: Option<u64>,
     /// ... or after so many bytes of log

@@ -59,7 +59,7 @@ struct Work {
     ranges: Ranges,
     /// How many bytes of them were dropped as whole tables: a snapshot may still hold those.
     discarded_bytes: u64,
-    /// Called when space was given back; known from the first ranges on.
+    /// Called when space was given back; known from the first sweep on.
     freed: Option<Box<dyn Fn() + Send>>,
     /// Whether the thread will look at `ranges` and for tables again.
     running: bool,
@@ -92,7 +92,7 @@ impl Reclaimer {
         let mut work = self.work.lock();
         work.ranges.extend(ranges);
         work.freed = Some(freed);
-        if self.is_worth(&mut work) {
+        if !work.ranges.is_empty() && self.is_worth(&mut work) {
             self.start(work);
         }
     }

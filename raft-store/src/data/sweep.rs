@@ -32,21 +32,18 @@ pub(crate) async fn sweep_forever<M: Machine>(replica: Arc<Replica<M>>) {
 
 fn sweep<M: Machine>(replica: &Replica<M>) -> Result<(), EngineError> {
     let (db, mut ranges) = replica.garbage()?;
-    if ranges.is_empty() {
-        return Ok(());
-    }
     for (start, end) in &mut ranges {
         let own = machine_keys(start, end);
         (*start, *end) = (Bytes::copy_from_slice(own.start), Bytes::copy_from_slice(own.end));
     }
     // Before the delete: once that is in a table, RocksDB begins to read what lies below it.
-    let discarded = db.engine.discard(&ranges);
+    let discarded = if ranges.is_empty() { Ok(()) } else { db.engine.discard(&ranges) };
     for (start, end) in &ranges {
         let mut batch = WriteBatch::default();
         batch.delete_range(start.clone(), end.clone());
         db.engine.write(batch)?;
     }
-    // Not the replica itself: it must not live on for this.
+    // Also without ranges: merging small tables frees space, too. Not the replica itself: it must not live on for this.
     let freed = replica.freed.clone();
     db.engine.reclaim(ranges, Box::new(move || freed.send_modify(|times| *times += 1)));
     discarded

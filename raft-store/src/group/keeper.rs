@@ -14,7 +14,7 @@ use futures::future::OptionFuture;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::members::heard;
 use super::options::GroupLimits;
@@ -31,7 +31,9 @@ const BUILD_PATIENCE: Duration = Duration::from_secs(60);
 /// What is enough for a snapshot on a simulation's bad days.
 const EARLY_ENTRIES: u64 = 10;
 /// In how many ways members may be ahead of each other.
-const PHASES: u64 = 4;
+const PHASES: u32 = 4;
+/// All members give back space at the same moment. So much later than the one before it does each renew its snapshot: about what that takes.
+const RENEW_STEP: Duration = Duration::from_millis(400);
 /// A member that has been silent for so long is away, whatever it was sent.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// How often to look whether log that was kept for a member is still needed.
@@ -59,23 +61,30 @@ impl<M: Machine> Keeper<M> {
     /// Looks whenever the replica has applied more, or its database has `freed` space.
     ///
     /// All members append the same, and if all built their snapshots at once no majority would be quick meanwhile: so the first one comes
-    /// sooner for some `member`s than for others.
+    /// sooner for some `member`s than for others. The same holds after one that all have built for the same cause.
     pub async fn run(
         self,
         member: MemberId,
         mut progress: watch::Receiver<Progress>,
         mut freed: watch::Receiver<u64>,
     ) {
-        let mut ahead_bytes = self.limits.snapshot_log_bytes / PHASES * (member.get() % PHASES);
+        let phase = (member.get() % u64::from(PHASES)) as u32;
+        let mut ahead = phase;
         let mut again = None;
         loop {
             // Whether the last snapshot may hold files that the database has let go.
             let hoards = *freed.borrow_and_update() > 0;
+            let is_outdated = hoards && self.has_news(progress.borrow().applied);
+            if is_outdated {
+                sleep(RENEW_STEP * phase).await;
+            }
             let applied = progress.borrow_and_update().applied;
-            // Another snapshot of the same moment would be the same one: then the next entry is waited for.
-            let renews = hoards && applied.map_or(0, |index| index + 1) > self.snapshot_next();
-            let purge = if renews || self.is_due(applied, ahead_bytes) {
-                ahead_bytes = 0;
+            // The leader's may have come meanwhile.
+            let purge = if is_outdated && self.has_news(applied) {
+                ahead = phase;
+                Some(self.snapshot_and_purge().await)
+            } else if self.is_due(applied, ahead) {
+                ahead = 0;
                 Some(self.snapshot_and_purge().await)
             } else if again.is_some_and(|at| at <= Instant::now()) {
                 Some(self.purge().await)
@@ -100,14 +109,21 @@ impl<M: Machine> Keeper<M> {
         }
     }
 
-    fn is_due(&self, applied: Option<u64>, ahead_bytes: u64) -> bool {
+    /// Another snapshot of the same moment would be the same one: then the next entry is waited for.
+    fn has_news(&self, applied: Option<u64>) -> bool {
+        applied.map_or(0, |index| index + 1) > self.snapshot_next()
+    }
+
+    /// Whether enough was appended for a member that is so many phases `ahead`.
+    fn is_due(&self, applied: Option<u64>, ahead: u32) -> bool {
+        let sooner = |limit: u64| limit - limit / u64::from(PHASES) * u64::from(ahead);
         let applied = applied.map_or(0, |index| index + 1);
         let entries = applied.saturating_sub(self.snapshot_next());
         // The data was ahead of a log that failed, and that log begins anew behind the last snapshot: no member could go on from there.
         let gap = next(&self.log.bounds().purged) > self.snapshot_next();
         (entries > 0 && gap && !planted::is(Bug::PurgeBeforeSnapshot))
-            || entries >= self.limits.snapshot_entries.max(1)
-            || (entries > 0 && self.log.appended_bytes() + ahead_bytes >= self.limits.snapshot_log_bytes)
+            || entries >= sooner(self.limits.snapshot_entries).max(1)
+            || (entries > 0 && self.log.appended_bytes() >= sooner(self.limits.snapshot_log_bytes))
             || (entries >= EARLY_ENTRIES && self.links.faults.fires(site::EARLY_SNAPSHOT))
     }
 
@@ -156,7 +172,7 @@ impl<M: Machine> Keeper<M> {
             return None;
         }
         let db = self.replica.view.read().db.clone();
-        let (rows, log) = (db.engine.bytes(), self.log.bytes_after(0));
+        let (rows, log) = (db.engine.bytes(), self.log.stored_bytes());
         let sizes = Sizes { rows, log, snapshot_every: self.limits.snapshot_log_bytes };
         let Retention { keep_after, cut_off } = retention::decide(&behind, sizes);
         if let Some(member) = cut_off {
@@ -204,8 +220,8 @@ mod tests {
     use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId};
 
     use crate::data::dir::TEMPORARY;
-    use crate::test_machine::{Kv, PUT, command};
-    use crate::{Group, GroupOptions, Peer, ReplicaId, Store, StoreOptions};
+    use crate::test_machine::{FILL, Kv, PUT, command};
+    use crate::{Group, GroupLimits, GroupOptions, Peer, ReplicaId, Store, StoreOptions};
 
     async fn eventually(what: &str, holds: impl Fn() -> bool) {
         let held = async {
@@ -216,6 +232,53 @@ mod tests {
         assert!(tokio::time::timeout(Duration::from_secs(20), held).await.is_ok(), "not in time: {what}");
     }
 
+    async fn alone(dir: &std::path::Path, member: MemberId, limits: GroupLimits) -> Group<Kv> {
+        let env = Environment::real();
+        let store = Store::open(StoreOptions::new(dir, ClusterId(7), NodeId(1)), &env).expect("store");
+        let id = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member };
+        let options = GroupOptions { limits, ..GroupOptions::new(id, ()) };
+        let group = Group::<Kv>::open(options, &store, &env).await.expect("group");
+        let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
+        group.initialize([(member, peer)].into()).await.expect("initialize");
+        eventually("it leads", || group.is_leader()).await;
+        group
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_stays_ahead_of_the_others_after_a_snapshot_that_all_build() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let limits = GroupLimits { snapshot_entries: 400, ..GroupLimits::default() };
+        let group = alone(dir.path(), MemberId(3), limits).await;
+        let write_a_quarter = async || {
+            let before = group.status().snapshot;
+            for _ in 0..110 {
+                group.propose(command(PUT, "a", "1")).await.expect("a write");
+            }
+            eventually("it is three quarters ahead", || group.status().snapshot > before).await;
+        };
+        write_a_quarter().await;
+        group.propose(command(PUT, "b", "2")).await.expect("a write");
+        group.inner.replica.freed.send_modify(|times| *times += 1);
+        eventually("the snapshot is renewed", || group.status().snapshot == group.status().last_log).await;
+        write_a_quarter().await;
+        group.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_table_counts_in_full_for_the_logs_size_until_it_is_purged() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let limits = GroupLimits { bulk_bytes_min: 1, keep_entries: 1, ..GroupLimits::default() };
+        let group = alone(dir.path(), MemberId(1), limits).await;
+        let log = &group.inner.log;
+        group.propose_rows(command(FILL, "a", vec![0; 300])).await.expect("rows");
+        group.propose(command(PUT, "b", "1")).await.expect("a write");
+        assert!(log.stored_bytes() > log.bytes_after(0));
+        group.snapshot_now().await.expect("it runs");
+        eventually("it is gone", || log.stored_bytes() == log.bytes_after(0)).await;
+        assert!(log.bytes_after(0) > 0, "an entry from before the same snapshot is kept");
+        group.shutdown().await;
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     #[allow(
         clippy::await_holding_lock,
@@ -223,13 +286,7 @@ mod tests {
     )]
     async fn a_snapshot_begun_before_space_came_back_is_followed_by_another() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let env = Environment::real();
-        let store = Store::open(StoreOptions::new(dir.path(), ClusterId(7), NodeId(1)), &env).expect("store");
-        let id = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(1) };
-        let group = Group::<Kv>::open(GroupOptions::new(id, ()), &store, &env).await.expect("group");
-        let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
-        group.initialize([(MemberId(1), peer)].into()).await.expect("initialize");
-        eventually("it leads", || group.is_leader()).await;
+        let group = alone(dir.path(), MemberId(1), GroupLimits::default()).await;
         group.propose(command(PUT, "a", "1")).await.expect("a write");
         let replica = &group.inner.replica;
         // A build asks for the last snapshot once it has its checkpoint: there it waits.

@@ -114,7 +114,7 @@ pub struct GroupLimits {
     pub tail_bytes_max: usize,
     /// A snapshot is built when so many entries were applied since the last one,
     pub snapshot_entries: u64,
-    /// or when so many bytes were appended since.
+    /// or when so many bytes were appended since. The first one comes sooner on some members, so that they take turns.
     pub snapshot_log_bytes: u64,
     /// After a snapshot at most so many entries stay in the log, for followers that lag a little,
     pub keep_entries: u64,

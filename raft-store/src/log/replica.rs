@@ -34,7 +34,7 @@ pub(crate) const READ_BYTES: usize = 1024 * 1024;
 const POINT_DELETES_MAX: u64 = 64;
 /// So many bytes of a table bring the next snapshot as much nearer as one of an entry. The rows share its file, so a purge frees nothing,
 /// and it is applied again in no time; but each snapshot links and opens all tables there are.
-const TABLE_DISCOUNT: usize = 8;
+const TABLE_DISCOUNT: usize = 32;
 
 /// One replica's log. Shared by openraft's tasks.
 pub(crate) struct ReplicaLog {
@@ -65,6 +65,8 @@ struct State {
     appended_bytes: u64,
     /// The same before earlier snapshots, as far as they are not purged: the index after those entries, and their bytes.
     spans: VecDeque<(u64, u64)>,
+    /// The tables that were appended since the restart and are still there: each one's index and bytes.
+    tables: VecDeque<(u64, u64)>,
 }
 
 /// The bounds of a log and what it has promised.
@@ -183,18 +185,19 @@ impl ReplicaLog {
             }
             let value = seal(&key, &stored);
             appended_bytes += value.len() + table_bytes / TABLE_DISCOUNT;
-            kept.push((entry, value.len() + table_bytes));
+            kept.push((entry, value.len() + table_bytes, table_bytes));
             rows.push(WriteOp::Put { key: key.into(), value });
         }
         let mut state = self.state.lock();
         let op = state.op + 1;
-        if let Some((entry, _)) = kept.first()
+        if let Some((entry, ..)) = kept.first()
             && entry.log_id.index > next(&state.last)
         {
             state.first = entry.log_id.index;
         }
         state.appended_bytes += appended_bytes as u64;
-        for (entry, bytes) in kept {
+        for (entry, bytes, table_bytes) in kept {
+            state.tables.extend((table_bytes > 0).then_some((entry.log_id.index, table_bytes as u64)));
             state.last = Some(entry.log_id);
             state.tail.push(entry, bytes, op);
         }
@@ -208,6 +211,7 @@ impl ReplicaLog {
         let (first, end) = (next(&last).max(next(&state.purged)), next(&state.last));
         let rows = self.deletes(first..end);
         state.tail.truncate(first);
+        state.tables.retain(|(index, _)| *index < first);
         if first < end {
             state.last = last.max(state.purged);
         }
@@ -221,6 +225,7 @@ impl ReplicaLog {
         let (first, end) = (next(&state.purged), (upto.index + 1).min(next(&state.last)));
         let rows = self.deletes(first..end);
         state.tail.purge(upto.index);
+        state.tables.retain(|(index, _)| *index > upto.index);
         state.spans.retain(|(end, _)| *end > upto.index + 1);
         if next(&state.last) <= upto.index {
             state.last = Some(upto);
@@ -341,10 +346,17 @@ impl ReplicaLog {
     }
 
     /// About how many bytes follow an entry: from the snapshot before it on, but only what was appended since the replica was opened.
+    /// Those of tables count less.
     pub fn bytes_after(&self, index: u64) -> u64 {
         let state = self.state.lock();
         let spans = state.spans.iter().filter(|(end, _)| *end > index + 1);
         state.appended_bytes + spans.map(|(_, bytes)| bytes).sum::<u64>()
+    }
+
+    /// The same of the whole log, with its tables in full.
+    pub fn stored_bytes(&self) -> u64 {
+        let tables: u64 = self.state.lock().tables.iter().map(|(_, bytes)| bytes).sum();
+        self.bytes_after(0) + tables
     }
 
     /// Up to where the log may be purged so that at most `count` entries and about `bytes` remain; none if all of it
