@@ -87,7 +87,8 @@ impl TablesPlace {
             file.write_all(&table)?;
             if staging.fsync.load(Ordering::Relaxed) { file.sync_all() } else { Ok(()) }
         });
-        if written.is_err() {
+        if let Err(error) = written {
+            tracing::warn!(%error, "cannot write a table ahead of its entry: the log's writer tries again");
             let _ = fs::remove_file(&path);
             return table;
         }
@@ -199,8 +200,9 @@ impl Tables {
     /// A file that has its name is whole, and never changes: a data database may have it, too.
     fn write(&self, key: &Bytes, table: &[u8]) -> io::Result<()> {
         let name = self.dir.join(file_name(key));
-        let staged = self.place.staging.take(table);
-        if staged.is_none_or(|staged| fs::rename(staged, &name).is_err()) {
+        // What stays all the same goes at the next start.
+        let rename = |staged| fs::rename(&staged, &name).inspect_err(|_| drop(fs::remove_file(&staged)));
+        if self.place.staging.take(table).is_none_or(|staged: PathBuf| rename(staged).is_err()) {
             fs::rename(self.write_unfinished(table)?, name)?;
         }
         self.bytes.lock().insert(key.clone(), table.len() as u64);
