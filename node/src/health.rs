@@ -1,10 +1,12 @@
 //! The standard health and reflection services, so that load balancers and grpcurl work. A node is `SERVING` while
-//! every replica it hosts has a leader it knows of.
+//! every replica it hosts has a leader it knows of, and keeps up with it.
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use flotilla_proto::DESCRIPTORS;
+use flotilla_raft_store::Group;
+use flotilla_types::Machine;
 use tokio::time::sleep_until;
 use tonic::service::RoutesBuilder;
 use tonic_health::ServingStatus;
@@ -13,6 +15,8 @@ use tracing::error;
 use crate::hosted::Hosted;
 use crate::replicas::Replicas;
 
+/// So many entries a replica may be behind, and still stand in for another one. A busy group always shows some.
+pub const BEHIND_MAX: u64 = 1000;
 /// How often health is looked at.
 const LOOK_INTERVAL: Duration = Duration::from_millis(600);
 
@@ -41,7 +45,7 @@ pub fn services(replicas: &Replicas) -> RoutesBuilder {
     spawner.spawn(async move {
         let mut told = None;
         loop {
-            let ready = ready(&replicas);
+            let ready = lack(&replicas).is_none();
             // Whoever watches is woken by every status that is set, also by the same one.
             if told.replace(ready) != Some(ready) {
                 let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
@@ -61,12 +65,26 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
-/// Whether the node can do its work: it knows its cluster, and every replica it hosts has a leader.
-pub fn ready(replicas: &Replicas) -> bool {
-    let led = |hosted: &Hosted| match hosted {
-        Hosted::Controller(group) => group.leader().is_some(),
-        Hosted::Shards(group) => group.leader().is_some(),
-    };
-    let known = replicas.node().topology.now().directory.revision > 0;
-    known && replicas.problems().is_empty() && replicas.all().iter().all(|(_, hosted)| led(hosted))
+/// Why the node cannot do its work, or the next one should not be restarted yet; none: it is ready.
+pub fn lack(replicas: &Replicas) -> Option<String> {
+    if replicas.node().topology.now().directory.revision == 0 {
+        return Some("it does not know its cluster yet".to_owned());
+    }
+    let stopped = replicas.problems().into_keys().map(|gid| (gid, "has stopped".to_owned()));
+    let running = replicas.all().into_iter().filter_map(|(id, hosted)| {
+        let lack = match hosted {
+            Hosted::Controller(group) => lack_of(&group),
+            Hosted::Shards(group) => lack_of(&group),
+        };
+        Some((id.gid, lack?))
+    });
+    stopped.chain(running).next().map(|(gid, lack)| format!("its replica of group {gid} {lack}"))
+}
+
+fn lack_of<M: Machine>(group: &Group<M>) -> Option<String> {
+    match group.behind() {
+        None => Some("is getting a snapshot".to_owned()),
+        Some(_) if group.leader().is_none() => Some("has no leader".to_owned()),
+        Some(behind) => (behind > BEHIND_MAX).then(|| format!("is {behind} entries behind")),
+    }
 }

@@ -52,14 +52,10 @@ async fn closing(answer: Response) -> impl IntoResponse {
     ([(CONNECTION, "close")], answer)
 }
 
-async fn readyz(State(replicas): State<Replicas>) -> (StatusCode, &'static str) {
-    if health::ready(&replicas) {
-        (StatusCode::OK, "ready\n")
-    } else {
-        (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "not ready: a replica has no leader or has a problem, see flotilla status\n",
-        )
+async fn readyz(State(replicas): State<Replicas>) -> (StatusCode, String) {
+    match health::lack(&replicas) {
+        None => (StatusCode::OK, "ready\n".to_owned()),
+        Some(lack) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {lack}; see flotilla status\n")),
     }
 }
 

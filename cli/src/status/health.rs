@@ -2,14 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_node::health::BEHIND_MAX;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
 use flotilla_proto::kv_v1::{ReplicaStatus, ShardPhase, ShardStatus};
 
 use crate::probe::View;
 use crate::table::ranges;
-
-/// So many entries a replica may be behind. Nodes answer at different moments, so a busy group always shows some.
-const BEHIND_MAX: u64 = 1000;
 
 /// The judgement on a [`View`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

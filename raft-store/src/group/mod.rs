@@ -114,8 +114,6 @@ pub struct ReplicaStatus {
     pub members: Members,
     /// What its data database takes, about.
     pub data_bytes: u64,
-    /// How many bytes were appended to its log since the last snapshot or restart.
-    pub log_bytes_since_snapshot: u64,
 }
 
 impl<M: Machine> Group<M> {
@@ -282,6 +280,13 @@ impl<M: Machine> Group<M> {
         follows && !self.inner.handler.heard.within(patience)
     }
 
+    /// How many of the entries that its leader calls committed this replica has yet to apply; none: it is getting a snapshot.
+    pub fn behind(&self) -> Option<u64> {
+        let committed = crate::log::replica::next(&self.raft().metrics().borrow_watched().cluster_committed);
+        let behind = committed.saturating_sub(*self.inner.replica.applied_next.borrow());
+        (self.inner.handler.receiving.available_permits() > 0).then_some(behind)
+    }
+
     /// The replica's state, present and to come.
     pub fn watch(&self) -> watch::Receiver<Progress> {
         self.inner.progress.clone()
@@ -299,7 +304,6 @@ impl<M: Machine> Group<M> {
             purged: index(&metrics.purged),
             members: Members::of(&metrics),
             data_bytes: self.inner.replica.view.read().db.engine.bytes(),
-            log_bytes_since_snapshot: self.inner.log.appended_bytes(),
         }
     }
 

@@ -74,7 +74,7 @@ impl<M: Machine> Group<M> {
             clock: env.clock.clone(),
             random: env.random.clone(),
             stop: spawner.token().child_token(),
-            receiving: tokio::sync::Mutex::new(()),
+            receiving: tokio::sync::Semaphore::new(1),
             chunk_patience: Duration::from_millis(timings.snapshot_chunk_ms_max),
             heard: Heard::default(),
             asked: Heard::default(),

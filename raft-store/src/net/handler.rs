@@ -66,7 +66,7 @@ pub(crate) struct GroupHandler<M: Machine> {
     /// Cancelled when the group shuts down: streams must not keep the server from stopping.
     pub stop: CancellationToken,
     /// Held while a snapshot is received: one at a time.
-    pub receiving: tokio::sync::Mutex<()>,
+    pub receiving: tokio::sync::Semaphore,
     pub chunk_patience: Duration,
     pub heard: Heard,
     /// When somebody last asked for a vote.
@@ -228,7 +228,7 @@ impl<M: Machine> Handler for GroupHandler<M> {
         begin: pb::SnapshotBegin,
         mut frames: Streaming<pb::SnapshotFrame>,
     ) -> Result<pb::SnapshotReply, Status> {
-        let Ok(_receiving) = self.receiving.try_lock() else {
+        let Ok(_receiving) = self.receiving.try_acquire() else {
             return Err(Status::aborted("another snapshot is being received"));
         };
         let vote = begin.vote.as_ref().map(convert::vote_from);

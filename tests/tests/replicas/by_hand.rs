@@ -79,6 +79,11 @@ const ROW_BYTES: usize = 50_000;
 
 /// Fills group 1, which has three replicas and tiny snapshots, with rows that a new replica can only get in a snapshot.
 pub async fn fill_and_purge(cluster: &Cluster, client: &Client) {
+    fill_and_purge_on(3, cluster, client).await;
+}
+
+/// The same where so many of them run.
+async fn fill_and_purge_on(running: usize, cluster: &Cluster, client: &Client) {
     // They do not compress.
     let mut data = rows("row-", ROWS, ROW_BYTES);
     data.values_mut().for_each(|value| rand::fill(&mut value[..]));
@@ -89,11 +94,40 @@ pub async fn fill_and_purge(cluster: &Cluster, client: &Client) {
     cluster
         .wait_view("no log has the rows any more", |view| {
             let purged: Vec<u64> = view.replicas(1).map(|seen| seen.replica.purged).collect();
-            let all = purged.len() == 3 && purged.iter().all(|purged| *purged >= written);
+            let all = purged.len() == running && purged.iter().all(|purged| *purged >= written);
             if all { Ok(()) } else { Err(format!("purged up to {purged:?} of {written}")) }
         })
         .await;
     appenders.stop_and_judge(client).await;
+}
+
+/// Whoever restarts nodes one after the other goes on when this one is ready.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_not_ready_before_its_replicas_have_caught_up() {
+    let cluster = Cluster::builder().nodes(4).shards(2).tiny_snapshots().http().start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 4])]).await;
+    cluster.flotilla(&["ctl", "settings", "snapshot-bytes-per-second=1"]).await.expect(0, &[]);
+    cluster.stop(&[4]).await;
+    fill_and_purge_on(2, &cluster, &client).await;
+    cluster.restart(&[4]);
+    let says = async |status, words: &str| {
+        cluster
+            .wait_view("it follows", |view| {
+                let follows = view.replicas(1).any(|seen| seen.node == 4 && seen.replica.leader_node != 0);
+                follows.then_some(()).ok_or_else(|| view.words())
+            })
+            .await;
+        eventually(words, Duration::from_secs(30), async || {
+            let answer = cluster.http(4, "GET /readyz", "").await;
+            (answer.0 == status && answer.1.contains(words)).then_some(()).ok_or(answer.1)
+        })
+        .await;
+    };
+    says(503, "its replica of group 1 is getting a snapshot").await;
+    cluster.flotilla(&["ctl", "settings", "snapshot-bytes-per-second=default"]).await.expect(0, &[]);
+    says(200, "ready").await;
+    cluster.finish().await;
 }
 
 /// Only "no faster" is asked: a busy machine makes it slower, never wrong.
