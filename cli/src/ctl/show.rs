@@ -123,9 +123,9 @@ pub fn heard(care: &GetCareResponse, node: u64) -> Option<&get_care_response::No
     care.nodes.iter().find(|heard| heard.node == node)
 }
 
-/// A node's life for people: `alive`, `not heard for 12.0 s`.
+/// A node's life for people: `alive`, `out of touch for 12.0 s`.
 pub fn health_text(heard: &get_care_response::Node) -> String {
-    let silence = format!("not heard for {}", duration::shown(Duration::from_millis(heard.silent_ms)));
+    let silence = format!("out of touch for {}", duration::shown(Duration::from_millis(heard.silent_ms)));
     match heard.health.as_str() {
         "alive" if heard.stopping => "stopping".to_owned(),
         "alive" => "alive".to_owned(),

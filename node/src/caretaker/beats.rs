@@ -34,6 +34,8 @@ struct Heard {
     /// What those beats say that their nodes lead: gid, incarnation, node, and the place in the beat. Each look asks for the leader of every
     /// group several times.
     claims: BTreeSet<(u64, u64, u64, usize)>,
+    /// Nodes that are heard and do not answer when they are called back ([`super::reach`]), since when. That counts as silence.
+    unreached: BTreeMap<u64, Instant>,
     held: BTreeMap<u64, Instant>,
     /// When a group's leader was moved, and to which node.
     moved: BTreeMap<u64, (Instant, u64)>,
@@ -45,7 +47,8 @@ struct Heard {
 impl Heard {
     fn silence(&self, node: u64) -> Duration {
         let heard = self.nodes.get(&node).map(|(at, _)| *at).or(self.since);
-        heard.map_or(Duration::ZERO, |at| at.elapsed())
+        let earliest = heard.iter().chain(self.unreached.get(&node)).min();
+        earliest.map_or(Duration::ZERO, Instant::elapsed)
     }
 
     /// The beat of a node that is alive.
@@ -84,12 +87,24 @@ impl Beats {
         heard.nodes.insert(beat.node, (Instant::now(), beat));
     }
 
-    /// How long a node has been silent.
+    /// Whether a node has said lately that it is alive.
+    pub fn is_heard(&self, node: u64) -> bool {
+        self.0.lock().present(node).is_some()
+    }
+
+    /// These nodes, and no others, did not answer when they were called back.
+    pub fn set_unreached(&self, nodes: impl Iterator<Item = u64>) {
+        let mut heard = self.0.lock();
+        let since = |node| (node, heard.unreached.get(&node).copied().unwrap_or_else(Instant::now));
+        heard.unreached = nodes.map(since).collect();
+    }
+
+    /// How long a node has been silent, or out of reach.
     pub fn silence(&self, node: u64) -> Duration {
         self.0.lock().silence(node)
     }
 
-    /// Whether a node has been silent for too long to be asked for anything.
+    /// Whether a node has been silent, or out of reach, for too long to be asked for anything.
     pub fn is_silent(&self, node: u64) -> bool {
         self.silence(node) > AWAY_AFTER
     }
@@ -104,7 +119,7 @@ impl Beats {
     pub fn health(&self, node: u64, lost_after: Duration) -> Health {
         let heard = self.0.lock();
         match heard.silence(node) {
-            silence if silence <= AWAY_AFTER && heard.nodes.contains_key(&node) => Health::Alive,
+            _ if heard.present(node).is_some() && !heard.unreached.contains_key(&node) => Health::Alive,
             silence if !lost_after.is_zero() && silence >= lost_after => Health::Lost,
             _ => Health::Away,
         }

@@ -34,7 +34,6 @@ use tracing::{info, warn};
 
 use crate::options::Settings;
 use crate::replicas::Local;
-use reach::Reach;
 
 /// How often to look.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,8 +84,7 @@ pub fn health(local: &Local, directory: &Directory) -> BTreeMap<u64, Health> {
 /// Runs until the group stops.
 pub async fn keep(group: Group<ShardCtrler>, local: Arc<Local>) {
     let mut progress = group.watch();
-    let reach = Reach::default();
-    let mut care = Care { group, local, term: 0, uneven_since: None, crowded_since: None, reach };
+    let mut care = Care { group, local, term: 0, uneven_since: None, crowded_since: None };
     while progress.wait_for(|progress| progress.role == Role::Leader).await.is_ok() {
         care.look().await;
         sleep_until(care.local.store.moment_in(LOOK_INTERVAL)).await;
@@ -102,7 +100,6 @@ struct Care {
     uneven_since: Option<Instant>,
     /// Since when some nodes have hosted too many replicas, and others too few.
     crowded_since: Option<Instant>,
-    reach: Reach,
 }
 
 impl Care {
@@ -115,7 +112,6 @@ impl Care {
         if self.term != term {
             // What was heard in an earlier term says nothing of who was silent since.
             (self.term, self.uneven_since, self.crowded_since) = (term, None, None);
-            self.reach = Reach::default();
             self.local.beats.begin();
         }
         let machine = self.group.machine();
@@ -127,14 +123,12 @@ impl Care {
     }
 
     async fn place(&mut self, before: &ShardCtrler) {
-        let heard = health(&self.local, before.directory());
-        let unreached = self.reach.check(&self.local.controller, before.directory(), &heard).await;
+        let unreached = reach::check(&self.local, before.directory()).await;
         // That may have taken a while.
         let machine = &*self.group.machine();
         let directory = machine.directory();
         let rules = Rules::of(directory, &self.local.options.settings);
-        let mut health = health(&self.local, directory);
-        self.reach.correct(&mut health, rules.node_lost_after);
+        let health = health(&self.local, directory);
         let hold = |change: &ChangeReplicas| carried_by(machine, change);
         let mut plan = placement::plan(directory, &health, rules.replica_changes_max, hold);
         plan.obstacles.extend(unreached);

@@ -3,57 +3,34 @@
 //!
 //! So the nodes that have nothing yet are called back. Those that host something have been reached.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use flotilla_proto::ctrl_v1::{Directory, GroupRecord, GroupState, NodeRecord};
-use flotilla_shardctrler::placement::Health;
 use futures::future::join_all;
-use tokio::time::Instant;
 
-use crate::controller::ControllerClient;
+use crate::replicas::Local;
 
-/// Since when nodes have not answered.
-#[derive(Default)]
-pub struct Reach(BTreeMap<u64, Instant>);
-
-impl Reach {
-    /// Calls the new nodes among those that are alive by `health`. Gives what people are to be told.
-    pub async fn check(
-        &mut self,
-        caller: &ControllerClient,
-        directory: &Directory,
-        health: &BTreeMap<u64, Health>,
-    ) -> Vec<String> {
-        let there = directory.groups.iter().filter(|group| group.state() != GroupState::TornDown);
-        let hosts: BTreeSet<u64> = there.flat_map(settled_nodes).collect();
-        let is_new = |record: &&NodeRecord| {
-            !record.drained
-                && !hosts.contains(&record.node)
-                && health.get(&record.node) == Some(&Health::Alive)
-        };
-        let new: Vec<&NodeRecord> = directory.nodes.iter().filter(is_new).collect();
-        let answers = join_all(new.iter().map(|record| caller.call(&record.address))).await;
-        let before = std::mem::take(&mut self.0);
-        let mut obstacles = Vec::new();
-        for (NodeRecord { node, address, .. }, answer) in new.into_iter().zip(answers) {
-            if answer.is_err() {
-                self.0.insert(*node, before.get(node).copied().unwrap_or_else(Instant::now));
-                obstacles.push(format!(
-                    "node {node} is heard, but does not answer at {address}, and gets no replicas: see to its --advertise and to firewalls"
-                ));
-            }
-        }
-        obstacles
-    }
-
-    /// Those that did not answer count as silent, and as lost after `lost_after` (0: never).
-    pub fn correct(&self, health: &mut BTreeMap<u64, Health>, lost_after: Duration) {
-        for (node, since) in &self.0 {
-            let is_lost = !lost_after.is_zero() && since.elapsed() >= lost_after;
-            health.insert(*node, if is_lost { Health::Lost } else { Health::Away });
-        }
-    }
+/// Calls the new nodes among those that are heard, and notes who does not answer. Gives what people are to be told.
+pub async fn check(local: &Local, directory: &Directory) -> Vec<String> {
+    let there = directory.groups.iter().filter(|group| group.state() != GroupState::TornDown);
+    let hosts: BTreeSet<u64> = there.flat_map(settled_nodes).collect();
+    let is_new = |record: &&NodeRecord| {
+        !record.drained && !hosts.contains(&record.node) && local.beats.is_heard(record.node)
+    };
+    let new: Vec<&NodeRecord> = directory.nodes.iter().filter(is_new).collect();
+    let answers = join_all(new.iter().map(|record| local.controller.call(&record.address))).await;
+    let unreached: Vec<&NodeRecord> = new
+        .into_iter()
+        .zip(answers)
+        .filter_map(|(record, answer)| answer.is_err().then_some(record))
+        .collect();
+    local.beats.set_unreached(unreached.iter().map(|record| record.node));
+    let words = |NodeRecord { node, address, .. }: &NodeRecord| {
+        format!(
+            "node {node} is heard, but does not answer at {address}, and gets no replicas: see to its --advertise and to firewalls"
+        )
+    };
+    unreached.into_iter().map(words).collect()
 }
 
 /// The nodes of a group's members from before its change, if it has one.

@@ -96,7 +96,11 @@ fn check(local: &Local, drained: Option<bool>, group: &GroupRecord, node: u64) -
 }
 
 fn silent(local: &Local, node: u64) -> String {
-    format!("node {node} has not been heard for {} s", local.beats.silence(node).as_secs())
+    let seconds = local.beats.silence(node).as_secs();
+    match local.beats.is_heard(node) {
+        true => format!("node {node} is heard, but has not answered at its address for {seconds} s"),
+        false => format!("node {node} has not been heard for {seconds} s"),
+    }
 }
 
 /// The first of these nodes that is of no use to a group, and why, if the others are no majority.
@@ -131,7 +135,8 @@ pub fn cannot_begin(local: &Local, controller: &Group<ShardCtrler>, join: &Join)
     };
     let mut new = join.groups.iter().filter(is_new);
     let (gid, (_, why)) = new.find_map(|group| Some((group.gid, missed(local, group.gid, &group.nodes)?)))?;
-    let message = format!("nodes: group {gid} would have no majority: {why}; start it, or name other nodes");
+    let message =
+        format!("nodes: group {gid} would have no majority: {why}; bring it back, or name other nodes");
     Some(refused(&machine, message))
 }
 
@@ -239,7 +244,7 @@ pub fn harm(local: &Local, controller: &Group<ShardCtrler>, change: &ChangeRepli
     let group = directory.group(change.gid)?;
     let (gid, add, remove) = (change.gid, change.add, change.remove);
     if add != 0 && directory.node(add).is_some() && !group.is_on(add) && local.beats.is_silent(add) {
-        let message = format!("add: {}; start it, or name another one", silent(local, add));
+        let message = format!("add: {}; bring it back, or name another one", silent(local, add));
         return Some(refused(&machine, message));
     }
     // One that is under way may still be taken back.
@@ -276,7 +281,7 @@ pub fn cannot_drain(local: &Local, controller: &Group<ShardCtrler>, wish: &Drain
         takers.first().filter(|_| nobody).map(|taker| (group.gid, *taker))
     })?;
     let message = format!(
-        "node: no node that is heard can take the replica of group {gid} on node {node}: {}; start it, or another node, and retry, \
+        "node: no node that is heard can take the replica of group {gid} on node {node}: {}; bring it back, or start another node, and retry, \
          or give the replica up first: flotilla ctl remove-replica {gid} {node}",
         silent(local, taker)
     );

@@ -32,8 +32,7 @@ pub(crate) fn change(draft: &mut Draft<'_, '_, '_>, wish: &ChangeReplicas) -> Ve
     match &group.change {
         Some(running) if is_same(running, wish) => return Ok(Grant::default()),
         Some(running) if wish.remove == 0 && removed_by(draft, running) == Some(wish.add) => {
-            check_host(draft, wish.add)
-                .map_err(|no| Refusal { message: format!("add: {}", no.message), ..no })?;
+            check_taker(draft, wish.add)?;
             let next = put_back(draft, &group, running);
             draft.put_group(next);
             return Ok(Grant::default());
@@ -187,12 +186,16 @@ fn words(change: &Change) -> String {
     joins.into_iter().chain(goes).collect::<Vec<_>>().join(", ")
 }
 
+fn check_taker(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
+    check_host(state, node).map_err(|no| Refusal { message: format!("add: {}", no.message), ..no })
+}
+
 fn check_add(state: &ShardCtrler, group: &GroupRecord, wish: &ChangeReplicas) -> Result<(), Refusal> {
     let (gid, node) = (group.gid, wish.add);
     if node == 0 {
         return Ok(());
     }
-    check_host(state, node).map_err(|no| Refusal { message: format!("add: {}", no.message), ..no })?;
+    check_taker(state, node)?;
     if group.is_on(node) {
         let message = format!("add: group {gid} has a replica on node {node} already; name another node");
         return Err(Refusal::new(Code::AlreadyExists, message));

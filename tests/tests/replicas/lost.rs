@@ -64,6 +64,14 @@ async fn b30_a_node_that_is_heard_but_cannot_be_reached_gets_no_replica() {
     let care = client.admin().care().await.expect("the controller answers");
     let is_told = care.obstacles.iter().any(|words| words.contains("node 5 is heard, but does not answer"));
     assert!(is_told && cluster.proxy(5).is_holding(), "{care:?}");
+    eventually("it counts as silent", Duration::from_secs(30), async || {
+        let care = client.admin().care().await.map_err(|error| error.to_string())?;
+        let is_lost = care.nodes.iter().any(|seen| seen.node == 5 && seen.health == "lost");
+        is_lost.then_some(()).ok_or_else(|| format!("{care:?}"))
+    })
+    .await;
+    let by_hand = cluster.flotilla(&["ctl", "add-replica", "1", "5"]).await;
+    by_hand.expect(1, &["node 5 is heard, but has not answered at its address"]);
 }
 
 /// A replica is being added when another one loses its disk, and then its node: the change would wait for its vote for ever.
@@ -116,7 +124,7 @@ async fn b30_whoever_cannot_see_most_nodes_replaces_nobody() {
     })
     .await;
     assert!(obstacle.contains("only 3 of 6 nodes are seen"), "{obstacle}");
-    let words = ["stuck: only 3 of 6 nodes are seen", "given up: not heard for"];
+    let words = ["stuck: only 3 of 6 nodes are seen", "given up: out of touch for"];
     cluster.flotilla(&["status"]).await.expect(1, &words);
     cluster.flotilla(&["ctl", "nodes"]).await.expect(0, &words);
     client.put("key", "value").await.expect("every group has its majority");
