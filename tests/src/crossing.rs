@@ -60,7 +60,12 @@ impl Crossing {
 
     /// Everything is ready, nothing moves yet.
     pub async fn prepare() -> Self {
-        let cluster = Self::builder().start().await;
+        Self::prepare_in(Self::builder()).await
+    }
+
+    /// The same in a cluster that differs from the usual one.
+    pub async fn prepare_in(builder: Builder) -> Self {
+        let cluster = builder.start().await;
         let client = cluster.client().await;
         cluster.join(&client, &[(SOURCE, SOURCE_NODES), (TARGET, TARGET_NODES)]).await;
         let shard = shards_of(&cluster.config(&client).await, SOURCE)[0];

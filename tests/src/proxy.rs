@@ -45,6 +45,8 @@ struct Counters {
     bytes_answered: AtomicU64,
     /// Answers beyond so many bytes wait.
     answers_max: watch::Sender<Option<u64>>,
+    /// Wherever an answer has these bytes, one bit of them is turned over.
+    damaged: watch::Sender<Option<&'static [u8]>>,
 }
 
 /// A proxy before one address. Dropping it cuts everything.
@@ -95,10 +97,16 @@ impl Proxy {
         self.counters.answers_max.borrow().is_some_and(|most| answered >= most)
     }
 
-    /// From now on everything passes at once.
+    /// Until the weather is calm, answers that have these bytes arrive with one bit of them wrong, as after a faulty network card.
+    pub fn damage_answers_with(&self, bytes: &'static [u8]) {
+        self.counters.damaged.send_replace(Some(bytes));
+    }
+
+    /// From now on everything passes at once, and as it is.
     pub fn calm(&self) {
         self.counters.calm.store(true, Ordering::Relaxed);
         self.counters.answers_max.send_replace(None);
+        self.counters.damaged.send_replace(None);
     }
 }
 
@@ -171,6 +179,7 @@ impl Pump {
                 let before = self.counters.bytes_answered.fetch_add(length as u64, Ordering::Relaxed);
                 let mut most = self.counters.answers_max.subscribe();
                 drop(most.wait_for(|most| most.is_none_or(|most| before < most)).await);
+                self.damage(&mut buffer[..length]);
             }
             let (delay, fate) = self.dice();
             if fate == Fate::LostBefore {
@@ -195,6 +204,13 @@ impl Pump {
             if piece.last || written.is_err() {
                 return self.cut.cancel();
             }
+        }
+    }
+
+    fn damage(&self, answer: &mut [u8]) {
+        let Some(bytes) = *self.counters.damaged.borrow() else { return };
+        if let Some(at) = answer.windows(bytes.len()).position(|window| window == bytes) {
+            answer[at] ^= 1;
         }
     }
 

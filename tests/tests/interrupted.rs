@@ -6,6 +6,7 @@
 use flotilla_proto::kv_v1::ShardPhase;
 use flotilla_tests::cluster::View;
 use flotilla_tests::crossing::{Crossing, SOURCE, SOURCE_NODES, TARGET};
+use flotilla_tests::proxy::{Proxy, Weather};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn b17_source_leader_killed_in_mid_copy() {
@@ -129,5 +130,24 @@ async fn b17_a_move_whose_source_is_gone_says_why_it_stands_still() {
     crossing.cluster.flotilla(&["status"]).await.expect(1, &["retries: group 1"]);
     crossing.cluster.restart(SOURCE_NODES);
     crossing.resumes_after(done).await;
+    crossing.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn b17_a_piece_that_arrives_damaged_is_asked_for_again() {
+    let mut crossing = Crossing::prepare_in(Crossing::builder().weather(Weather::default())).await;
+    let proxies = |crossing: &Crossing, set: fn(&Proxy)| {
+        SOURCE_NODES.iter().for_each(|node| set(crossing.cluster.proxy(*node)));
+    };
+    // In the value of one row: nothing but the checksum can tell.
+    proxies(&crossing, |proxy| proxy.damage_answers_with(b"first 20 ."));
+    crossing.order().await;
+    let refused = |view: &View| {
+        let leader = view.leader(TARGET).ok_or("nobody leads")?;
+        let found = leader.replica.moves.iter().any(|one| one.last_error.contains("arrived damaged"));
+        found.then_some(()).ok_or_else(|| view.words())
+    };
+    crossing.cluster.wait_view("the piece is refused", refused).await;
+    proxies(&crossing, Proxy::calm);
     crossing.finish().await;
 }

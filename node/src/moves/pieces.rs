@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::Chunk;
-use flotilla_shardkv::KvLimits;
 use flotilla_types::ShardId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -86,12 +85,11 @@ impl Pieces {
         }
     }
 
-    /// It can be proposed.
-    pub fn came(&self, shard: ShardId, chunk: &Chunk) {
+    /// It can be proposed. The seal is due once no more than `seal_when_bytes` remain.
+    pub fn came(&self, shard: ShardId, chunk: &Chunk, seal_when_bytes: u64) {
         if let Some(piece) = self.0.lock().get_mut(&shard) {
             piece.last = chunk.last.is_some();
-            piece.caught_up =
-                !chunk.is_sealed() && chunk.remaining_bytes <= KvLimits::default().seal_when_bytes;
+            piece.caught_up = !chunk.is_sealed() && chunk.remaining_bytes <= seal_when_bytes;
         }
     }
 
@@ -152,7 +150,7 @@ mod tests {
         let hesitates_after = async |applied, took| {
             pieces.look(shard, 0);
             pieces.answered(shard, applied);
-            pieces.came(shard, &Chunk::default());
+            pieces.came(shard, &Chunk::default(), 0);
             tokio::time::advance(took).await;
             pieces.committed(shard);
             pieces.look(shard, 0);

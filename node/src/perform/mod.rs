@@ -53,6 +53,7 @@ struct Inner {
     jobs: Jobs,
     pieces: Pieces,
     chunk_bytes: usize,
+    seal_when_bytes: u64,
 }
 
 impl KvPerformer {
@@ -73,6 +74,7 @@ impl KvPerformer {
             jobs: node.jobs.clone(),
             pieces: Pieces::default(),
             chunk_bytes: node.options.settings.chunk_bytes,
+            seal_when_bytes: node.options.settings.kv_limits.seal_when_bytes,
         }))
     }
 }

@@ -92,7 +92,7 @@ impl Inner {
         }
         if let TransferAnswer::Chunk(chunk) = &transfer {
             self.ask_ahead(from, request, chunk);
-            self.pieces.came(shard, chunk);
+            self.pieces.came(shard, chunk, self.seal_when_bytes);
             if chunk.last.is_some() && planted::is(Bug::DeleteBeforeInstall) {
                 drop(self.delete_at_source(shard, config, from).await);
             }
