@@ -84,8 +84,12 @@ async fn b28_a_group_never_loses_its_majority_to_a_wish() {
     let many = many.expect_err("group 2 is dead").to_string();
     assert!(dead.iter().all(|words| many.contains(words)), "{many}");
     // Of the controller's replicas none could go anywhere but to node 4.
-    let room =
-        ["no node that is heard can take", "group 0 on node 1", "node 4 has not been heard", "start it"];
+    let room = [
+        "no node that is heard can take",
+        "group 0 on node 1",
+        "node 4 has not been heard",
+        "bring it back, or start another node",
+    ];
     cluster.flotilla(&["ctl", "drain", "1"]).await.expect(1, &room);
     // The way out that it names.
     cluster.flotilla(&["ctl", "remove-replica", "1", "4", "--wait"]).await.expect(0, &["is on nodes 2, 3"]);
