@@ -49,6 +49,10 @@ impl ShardKv {
             Some(bulk) => txn.take_bulk(bulk)?,
             None => pieces.into_iter().try_for_each(|piece| txn.install(piece))?,
         }
+        let is_in_rows = |cursor: &TransferCursor| cursor.phase() == TransferPhase::Rows;
+        if chunk.cursor.as_ref().is_some_and(is_in_rows) && !chunk.next.as_ref().is_some_and(is_in_rows) {
+            txn.end_bulk()?;
+        }
         let mut state = txn.state;
         let from = GroupId(pulling.from);
         let Some(last) = chunk.last else {

@@ -115,11 +115,16 @@ impl ShardTxn<'_, '_> {
 
     /// Takes the data rows that came beside the command. None of their keys is in use.
     pub(crate) fn take_bulk(&mut self, bulk: &BulkRows) -> Result<(), EngineError> {
-        self.rows.take_bulk()?;
+        self.rows.take_bulk(self.home().key(Table::Data, &[]))?;
         self.state.keys += bulk.keys;
         self.state.bytes += bulk.bytes;
         bulk.expiring.iter().for_each(|new| self.move_expiry(&new.key, 0, new.at_ms));
         Ok(())
+    }
+
+    /// No more data rows come so: those that came are made ready now, not when clients wait for them.
+    pub(crate) fn end_bulk(&self) -> Result<(), EngineError> {
+        self.rows.await_bulk(&self.home().key(Table::Data, &[]))
     }
 
     fn move_expiry(&mut self, key: &Bytes, old_ms: u64, new_ms: u64) {

@@ -34,7 +34,7 @@ use crate::wire::Wire;
 pub struct Bulk<C> {
     /// The command without them. When it is applied it takes them ([`Txn::take_bulk`]), or leaves them.
     pub command: C,
-    /// The rows, by ascending key. None of the keys may be in use when they are taken.
+    /// The rows, by ascending key. None of the keys may have been written, or deleted, before they are taken.
     pub rows: Vec<Row>,
 }
 

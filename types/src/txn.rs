@@ -19,12 +19,13 @@ pub struct Txn<'a> {
 }
 
 /// Whether rows came beside the command that is being applied ([`crate::machine::Bulk`]).
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Clone, PartialEq, Eq, Default)]
 enum Bulk {
     #[default]
     None,
     Offered,
-    Taken,
+    /// With what all their keys begin with.
+    Taken(Bytes),
 }
 
 impl<'a> Txn<'a> {
@@ -38,18 +39,24 @@ impl<'a> Txn<'a> {
         self.bulk = Bulk::Offered;
     }
 
-    /// Takes the rows that came beside this command. This overlay never shows them.
-    pub fn take_bulk(&mut self) -> Result<(), EngineError> {
+    /// Takes the rows that came beside this command, whose keys all begin with `prefix`. This overlay never shows them.
+    pub fn take_bulk(&mut self, prefix: impl Into<Bytes>) -> Result<(), EngineError> {
         if self.bulk != Bulk::Offered {
             return Err(EngineError::corrupt("the rows that belong to a command did not come with it"));
         }
-        self.bulk = Bulk::Taken;
+        self.bulk = Bulk::Taken(prefix.into());
         Ok(())
     }
 
-    /// Whether they were taken.
-    pub fn took_bulk(&self) -> bool {
-        self.bulk == Bulk::Taken
+    /// Their prefix, if they were taken.
+    pub fn taken_bulk(&self) -> Option<&Bytes> {
+        if let Bulk::Taken(prefix) = &self.bulk { Some(prefix) } else { None }
+    }
+
+    /// Waits for rows that earlier rounds took with `prefix`. An engine may put work on them off until one is read: this is for whoever
+    /// knows that then would be a worse moment.
+    pub fn await_bulk(&self, prefix: &[u8]) -> Result<(), EngineError> {
+        self.below.look(prefix, &mut |_| {})
     }
 
     /// Makes room for so many more point writes: growing step by step moves all that are there.

@@ -45,7 +45,7 @@ impl Commands {
                 }
                 let chunk = chunk.to_bytes();
                 let crc32c = crc32c::crc32c(&chunk);
-                let applied = group.status().progress.applied.unwrap_or(0);
+                let applied = group.watch().borrow().applied.unwrap_or(0);
                 GetShardsDataResponse { chunk, crc32c, applied, ..GetShardsDataResponse::default() }
             }
             Some(TransferAnswer::OutDated) => {

@@ -2,7 +2,6 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_proto::faults::mark;
@@ -11,9 +10,8 @@ use flotilla_types::{EngineError, Machine, Txn, Wire};
 use openraft::storage::{ApplyResponder, EntryResponder};
 use prost::Message;
 
-use super::engine::{DataEngine, closed};
+use super::engine::closed;
 use super::view::{Applied, MACHINE_KEYS, MachineRows, Replica, View};
-use crate::blocking::blocking;
 use crate::log::keys::LogKey;
 use crate::raft_types::{C, Commands, Payload, Responses, StoredMembership};
 
@@ -29,8 +27,6 @@ const INLINE_COMMAND_BYTES_MAX: usize = 32 * 1024;
 const COMMAND_ROWS: usize = 3;
 /// Why a replica stops that is sound, but cannot read a command.
 pub(crate) const TOO_OLD: &str = "this node's software is older than a command in the log";
-/// How often a stopped database is asked whether it takes writes again.
-const STOPPED_PAUSE: Duration = Duration::from_millis(5);
 
 /// Entries to apply together.
 #[derive(Default)]
@@ -61,7 +57,7 @@ impl Round {
 
     /// Whether it is quick enough to run in the middle of other tasks.
     pub fn is_small(&self) -> bool {
-        // A table is synced.
+        // A table gets a file.
         self.bytes <= INLINE_BYTES_MAX && !self.ends && !self.has_long_command
     }
 }
@@ -110,9 +106,9 @@ impl<M: Machine> Replica<M> {
                         txn.offer_bulk();
                     }
                     let responses = apply_commands(&mut machine, &mut txn, batch)?;
-                    if txn.took_bulk() {
+                    if let Some(prefix) = txn.taken_bulk() {
                         let (index, term) = (entry.log_id.index, entry.log_id.leader_id.term);
-                        table = Some((brought, LogKey::Table(self.id, index, term).encode()));
+                        table = Some((brought, prefix.clone(), LogKey::Table(self.id, index, term).encode()));
                     }
                     responses
                 }
@@ -128,14 +124,15 @@ impl<M: Machine> Replica<M> {
         let next = crate::log::replica::next(&applied.last);
         let mark = machine.garbage_mark();
         before.db.engine.set_loading(machine.is_loading());
-        if let Some((table, log_key)) = table {
+        if let Some((table, prefix, log_key)) = table {
             // Before the rest, and not while readers wait: nobody reads these rows yet.
-            before.db.engine.take_table(&table, &log_key)?;
+            before.db.engine.take_table(&table, prefix, &log_key)?;
             self.faults.seen(mark::TABLE_TAKEN);
         }
         let db = before.db.clone();
         let after = View { machine: Arc::new(machine), db: before.db, applied };
-        self.await_writable(&*db.engine);
+        // Before the lock is taken, not while readers wait for it.
+        db.engine.prepare_write(&batch, &|| self.is_closed());
         let old = {
             let mut view = self.view.write();
             if !Arc::ptr_eq(&view.db, &db) {
@@ -148,17 +145,6 @@ impl<M: Machine> Replica<M> {
         self.applied_next.send_replace(next);
         self.garbage.send_if_modified(|(_, garbage)| std::mem::replace(garbage, mark) != mark);
         Ok(answers)
-    }
-
-    /// Waits before the lock is taken, not while readers wait for it.
-    fn await_writable(&self, engine: &dyn DataEngine) {
-        if engine.is_write_stopped() {
-            blocking(|| {
-                while engine.is_write_stopped() && !self.is_closed() {
-                    std::thread::sleep(STOPPED_PAUSE);
-                }
-            });
-        }
     }
 }
 

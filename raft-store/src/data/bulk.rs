@@ -1,21 +1,18 @@
-//! Tables that RocksDB takes over as they are: made by the replica that proposes their rows, sent through the log.
+//! Tables that RocksDB takes over as they are: made by the replica that proposes their rows, sent through the log, taken over by
+//! [`super::incoming`].
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
-use std::path::Path;
 
 use bytes::Bytes;
 use flotilla_types::EngineError;
 use flotilla_types::engine::Row;
-use rocksdb::{DB, IngestExternalFileOptions, SstFileWriter};
+use rocksdb::SstFileWriter;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::tuning;
 use crate::rocks::rocks_engine;
-
-/// What is being taken over, in the database's directory.
-const INCOMING: &str = "incoming";
 
 /// Makes a table of rows by ascending key.
 pub(crate) fn make(rows: &[Row]) -> Result<Bytes, EngineError> {
@@ -33,20 +30,4 @@ pub(crate) fn make(rows: &[Row]) -> Result<Bytes, EngineError> {
     let mut table = Vec::with_capacity(usize::try_from(writer.file_size()).unwrap_or_default());
     file.read_to_end(&mut table).map_err(failed)?;
     Ok(table.into())
-}
-
-/// Makes a table part of the database. `link` gives the file that has it another name, if there is one.
-pub(crate) fn take(db: &DB, table: &[u8], link: impl FnOnce(&Path) -> bool) -> Result<(), EngineError> {
-    let failed = |error| EngineError::new("take over a table", error);
-    let path = db.path().join(INCOMING);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-        _ => {}
-    }
-    if !link(&path) {
-        fs::write(&path, table).map_err(failed)?;
-    }
-    let mut options = IngestExternalFileOptions::default();
-    options.set_move_files(true);
-    db.ingest_external_file_opts(&options, vec![&path]).map_err(rocks_engine("take over a table"))
 }

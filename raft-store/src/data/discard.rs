@@ -95,8 +95,9 @@ mod tests {
         let data = open(dir);
         for keys in [["b", "c"], ["d", "e"], ["f", "g"], ["h", "i"]] {
             let table = data.table(&keys.map(|key| (key.into(), "row".into()))).expect("a table");
-            data.take_table(&table, b"").expect("taken");
+            data.take_table(&table, Bytes::new(), b"").expect("taken");
         }
+        data.prepare_snapshot();
         data
     }
 

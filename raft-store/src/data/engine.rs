@@ -48,10 +48,11 @@ pub trait DataEngine: Engine {
         Ok(PlainTable { rows: rows.collect() }.encode_to_vec().into())
     }
 
-    /// Makes the rows of a table, none of which is here, part of the others. The log may have the table under `log_key`. After a crash they
-    /// may be there although what was written before is not.
-    fn take_table(&self, table: &Bytes, log_key: &[u8]) -> Result<(), EngineError> {
-        let _ = log_key;
+    /// Makes the rows of a table part of the others. Their keys all begin with `prefix`, and none was ever written here. The log may have the
+    /// table under `log_key`. After a crash they may be there although what was written before is not. The first read of a key with that
+    /// prefix may have to wait for the disk.
+    fn take_table(&self, table: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
+        let _ = (prefix, log_key);
         let table = PlainTable::decode(table.clone());
         let table = table.map_err(|error| EngineError::new("read a table from the log", error))?;
         let mut batch = WriteBatch::default();
@@ -59,12 +60,10 @@ pub trait DataEngine: Engine {
         self.write(batch)
     }
 
-    /// Whether a write would have to wait until background work has caught up.
-    fn is_write_stopped(&self) -> bool {
-        false
-    }
+    /// Waits for what the write of `batch` would have to wait for, so that it will be quick; but no longer for background work once `is_closed`.
+    fn prepare_write(&self, _batch: &WriteBatch, _is_closed: &dyn Fn() -> bool) {}
 
-    /// How many bytes it takes on disk, about.
+    /// How many bytes it takes on disk, about. May wait for the disk.
     fn bytes(&self) -> u64;
 }
 

@@ -49,6 +49,16 @@ impl RowMap {
         self.bytes
     }
 
+    /// How much it would take with `batch`, at most.
+    pub fn bytes_with(&self, batch: &WriteBatch) -> usize {
+        let bytes = |op: &WriteOp| match op {
+            WriteOp::Put { key, value } => key.len() + value.len() + ROW_OVERHEAD,
+            WriteOp::Delete { key } => key.len() + ROW_OVERHEAD,
+            WriteOp::DeleteRange { .. } => 0,
+        };
+        self.bytes + batch.ops.iter().map(bytes).sum::<usize>()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }

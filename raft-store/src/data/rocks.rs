@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::engine::{Row, Rows};
@@ -15,17 +16,21 @@ use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot};
 use super::bulk;
 use super::discard::discard;
 use super::engine::DataEngine;
+use super::incoming::Incoming;
 use super::memory::{RECENT_BYTES, SharedMemory};
 use super::recent::RowMap;
 use super::reclaim::Reclaimer;
 use super::tuning;
+use super::view::Failure;
 use crate::blocking::blocking;
-use crate::error::{describe, is_corrupt};
 use crate::log::tables::TablesPlace;
 use crate::rocks::{open_patiently, rocks_batch, rocks_engine, size_bytes};
 
 /// How many bytes of rows may be on their way while rows come in bulk. Those are not written again soon, so that it would only take memory to keep them.
 const LOADED_BYTES: usize = 2 * 1024 * 1024;
+
+/// How often a stopped database is asked whether it takes writes again.
+const STOPPED_PAUSE: Duration = Duration::from_millis(5);
 
 /// How many tables of a snapshot are open at a time.
 const READ_ONLY_FILES: i32 = 256;
@@ -46,6 +51,7 @@ pub(crate) struct RocksData {
 struct RocksRows {
     db: Arc<DB>,
     recent: RwLock<Recent>,
+    incoming: Arc<Incoming>,
     /// Held by whoever carries rows to RocksDB: they arrive in the order in which they were written.
     carrying: Mutex<()>,
     /// Whether what a scan reads goes to the cache. A snapshot is read from one end to the other, once.
@@ -60,14 +66,15 @@ struct Recent {
     leaving: Option<Arc<RowMap>>,
     /// What was on its way last, unless others are now. RocksDB has the same until something is written past these maps.
     arrived: Option<Arc<RowMap>>,
-    /// Why they did not arrive, and whether it is the bytes' fault. Nothing more is written then.
-    failure: Option<(String, bool)>,
+    /// Why they did not arrive. Nothing more is written then.
+    failure: Option<Failure>,
 }
 
 impl RocksData {
     pub fn open(dir: &Path, memory: &SharedMemory, log_tables: &TablesPlace) -> Result<Self, EngineError> {
         let db = open_patiently(|| DB::open(&memory.options(), dir));
         let db = db.map_err(rocks_engine("open a data database"))?;
+        Incoming::clear(dir).map_err(|error| EngineError::new("open a data database", error))?;
         Ok(Self::new(db, memory, log_tables.clone(), true))
     }
 
@@ -84,15 +91,22 @@ impl RocksData {
         memory.open.fetch_add(1, Ordering::Relaxed);
         let db = Arc::new(db);
         let reclaimer = Reclaimer::new(db.clone(), memory);
-        let rows = Arc::new(RocksRows { db, recent: RwLock::default(), carrying: Mutex::new(()), caches });
+        let incoming = Incoming::new(db.clone(), memory.written.clone(), reclaimer.clone());
+        let (recent, carrying) = Default::default();
+        let rows = Arc::new(RocksRows { db, recent, incoming, carrying, caches });
         let loading = AtomicBool::new(false);
         Self { rows, memory: memory.clone(), carrier: Mutex::new(None), reclaimer, log_tables, loading }
     }
 
+    /// With how many bytes recent rows go on.
+    fn recent_bytes_max(&self) -> usize {
+        let share = self.memory.recent_bytes_max();
+        if self.loading.load(Ordering::Relaxed) { share.min(LOADED_BYTES) } else { share }
+    }
+
     /// Lets the recent rows go on, on another thread; waits only if there are far too many.
     fn carry_on(&self) -> Result<(), EngineError> {
-        let share = self.memory.recent_bytes_max();
-        let max = if self.loading.load(Ordering::Relaxed) { share.min(LOADED_BYTES) } else { share };
+        let max = self.recent_bytes_max();
         let outdated = {
             let mut recent = self.rows.recent.write();
             if recent.rows.bytes() <= max {
@@ -129,6 +143,7 @@ impl Drop for RocksData {
             // The database is closed when this returns, so the last one that uses it may not be the carrier.
             let _ = carrier.join();
         }
+        self.rows.incoming.close();
         self.reclaimer.close();
         if *self.loading.get_mut() {
             self.log_tables.set_loading(false);
@@ -156,11 +171,7 @@ impl Recent {
     }
 
     fn sound(&self) -> Result<(), EngineError> {
-        match &self.failure {
-            None => Ok(()),
-            Some((failure, true)) => Err(EngineError::corrupt(failure.clone())),
-            Some((failure, false)) => Err(EngineError::new("write rows", failure.clone())),
-        }
+        self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.error("write rows")))
     }
 }
 
@@ -171,25 +182,29 @@ impl RocksRows {
         self.db.write_opt(batch, &options).map_err(rocks_engine("write rows"))
     }
 
-    /// Writes what is leaving. To be called by whoever holds `carrying`.
+    /// Writes what is leaving, and before it the tables that wait. To be called by whoever holds `carrying`.
     fn carry(&self) -> Result<(), EngineError> {
         let leaving = {
             let recent = self.recent.read();
             recent.sound()?;
             recent.leaving.clone()
         };
-        let Some(leaving) = leaving else { return Ok(()) };
-        let written = self.write(leaving.batch());
+        let tables = self.incoming.ingest();
+        let Some(leaving) = leaving else { return tables };
+        let written = tables.and_then(|()| self.write(leaving.batch()));
         let mut recent = self.recent.write();
         match &written {
             Ok(()) => recent.arrived = recent.leaving.take(),
-            Err(error) => recent.failure = Some((describe(error), is_corrupt(error))),
+            Err(error) => recent.failure = Some(Failure::of(error)),
         }
         written
     }
 
     /// A row as RocksDB has it.
     fn carried(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        if self.incoming.may_hold(key) {
+            blocking(|| self.incoming.ingest())?;
+        }
         Ok(self.db.get(key).map_err(rocks_engine("read a row"))?.map(Bytes::from))
     }
 
@@ -197,6 +212,15 @@ impl RocksRows {
     fn settle(&self) -> Result<(), EngineError> {
         let _carrying = self.carrying.lock();
         self.settle_holding()
+    }
+
+    /// The same in the middle of other tasks.
+    fn settle_among_tasks(&self) -> Result<(), EngineError> {
+        let takes_long = self.carrying.is_locked() || self.incoming.bytes() > 0 || {
+            let recent = self.recent.read();
+            recent.leaving.is_some() || recent.rows.bytes() > *RECENT_BYTES.start()
+        };
+        if takes_long { blocking(|| self.settle()) } else { self.settle() }
     }
 
     fn settle_holding(&self) -> Result<(), EngineError> {
@@ -216,7 +240,7 @@ impl RocksRows {
         let _carrying = self.carrying.lock();
         match self.settle_holding() {
             Ok(()) => Box::new(RocksReader { snapshot: self.db.snapshot(), caches }),
-            Err(error) => Box::new(Unreadable(describe(&error), is_corrupt(&error))),
+            Err(error) => Box::new(Unreadable(Failure::of(&error))),
         }
     }
 }
@@ -227,7 +251,7 @@ impl Engine for RocksData {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
-        if batch.ops.iter().any(|op| matches!(op, WriteOp::DeleteRange { .. })) {
+        if has_range(&batch) {
             let _carrying = self.rows.carrying.lock();
             self.rows.settle_holding()?;
             let _outdated = self.rows.recent.write().arrived.take();
@@ -251,12 +275,8 @@ impl DataEngine for RocksData {
     }
 
     fn prepare_snapshot(&self) {
-        let takes_long = self.rows.carrying.is_locked() || {
-            let recent = self.rows.recent.read();
-            recent.leaving.is_some() || recent.rows.bytes() > *RECENT_BYTES.start()
-        };
         // What fails here fails again in the snapshot, and there somebody hears it.
-        let _ = if takes_long { blocking(|| self.rows.settle()) } else { self.rows.settle() };
+        let _ = self.rows.settle_among_tasks();
     }
 
     fn survey(&self) -> Box<dyn Reader + '_> {
@@ -269,6 +289,8 @@ impl DataEngine for RocksData {
         }
         self.log_tables.set_loading(loading);
         let _outdated = self.rows.recent.write().arrived.take();
+        // Clients are about to read. What fails here fails again then.
+        let _ = blocking(|| self.rows.incoming.ingest());
         if let Err(error) = blocking(|| tuning::merge_late(&self.rows.db, loading)) {
             tracing::warn!(%error, "cannot change how soon tables are merged: reads or a restore are slower");
         }
@@ -299,27 +321,39 @@ impl DataEngine for RocksData {
         bulk::make(rows)
     }
 
-    fn take_table(&self, table: &Bytes, log_key: &[u8]) -> Result<(), EngineError> {
-        {
-            // What was written before must not arrive after it.
-            let _carrying = self.rows.carrying.lock();
-            self.rows.settle_holding()?;
-            bulk::take(&self.rows.db, table, |to| self.log_tables.link(log_key, to))?;
-        }
-        let level_zero = self.rows.db.property_int_value("rocksdb.num-files-at-level0");
-        self.memory.written.add_table(level_zero.ok().flatten().unwrap_or(u64::MAX));
-        self.reclaimer.took_table();
-        Ok(())
+    fn take_table(&self, table: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
+        self.rows.incoming.add(table, prefix, |to| self.log_tables.link(log_key, to))
     }
 
-    fn is_write_stopped(&self) -> bool {
-        tuning::is_write_stopped(&self.rows.db, self.loading.load(Ordering::Relaxed))
+    fn prepare_write(&self, batch: &WriteBatch, is_closed: &dyn Fn() -> bool) {
+        // Most writes end in memory, and RocksDB is not even asked: it answers under a lock that it may hold while it reads from disk.
+        let goes_through = has_range(batch) || {
+            let recent = self.rows.recent.read();
+            recent.leaving.is_some() && recent.rows.bytes_with(batch) > 2 * self.recent_bytes_max()
+        };
+        let loading = self.loading.load(Ordering::Relaxed);
+        if goes_through || loading {
+            blocking(|| {
+                while tuning::is_write_stopped(&self.rows.db, loading) && !is_closed() {
+                    std::thread::sleep(STOPPED_PAUSE);
+                }
+                if goes_through && !is_closed() {
+                    let _carrying = self.rows.carrying.lock();
+                    // What fails is kept in the rows, and the write says it.
+                    let _ = self.rows.carry();
+                }
+            });
+        }
     }
 
     fn bytes(&self) -> u64 {
         let recent = self.rows.recent.read().rows.bytes();
-        size_bytes(&self.rows.db) + recent as u64
+        size_bytes(&self.rows.db) + recent as u64 + self.rows.incoming.bytes()
     }
+}
+
+fn has_range(batch: &WriteBatch) -> bool {
+    batch.ops.iter().any(|op| matches!(op, WriteOp::DeleteRange { .. }))
 }
 
 /// The rows as they are at each call: for whoever alone writes them.
@@ -343,7 +377,7 @@ impl Reader for Latest<'_> {
     }
 
     fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Rows<'a> {
-        if let Err(error) = self.0.settle() {
+        if let Err(error) = self.0.settle_among_tasks() {
             return Box::new(std::iter::once(Err(error)));
         }
         let Some(options) = range_options(start, end) else { return Box::new(std::iter::empty()) };
@@ -388,24 +422,15 @@ fn rows<'a>(rows: impl Iterator<Item = Result<(Box<[u8]>, Box<[u8]>), rocksdb::E
 }
 
 /// Stands for rows that did not reach RocksDB.
-struct Unreadable(String, bool);
-
-impl Unreadable {
-    fn error(&self) -> EngineError {
-        match self.1 {
-            true => EngineError::corrupt(self.0.clone()),
-            false => EngineError::new("read rows", self.0.clone()),
-        }
-    }
-}
+struct Unreadable(Failure);
 
 impl Reader for Unreadable {
     fn get(&self, _: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Err(self.error())
+        Err(self.0.error("read rows"))
     }
 
     fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> Rows<'a> {
-        Box::new(std::iter::once(Err(self.error())))
+        Box::new(std::iter::once(Err(self.0.error("read rows"))))
     }
 }
 

@@ -101,6 +101,20 @@ pub(crate) struct Failure {
     pub corrupt: bool,
 }
 
+impl Failure {
+    pub fn of(error: &EngineError) -> Self {
+        Self { reason: describe(error), corrupt: is_corrupt(error) }
+    }
+
+    /// The same again, for whoever wanted to do `what`.
+    pub fn error(&self, what: &str) -> EngineError {
+        match self.corrupt {
+            true => EngineError::corrupt(self.reason.clone()),
+            false => EngineError::new(what, self.reason.clone()),
+        }
+    }
+}
+
 /// A replica's applied state, shared by apply, readers, snapshots and housekeeping.
 pub(crate) struct Replica<M: Machine> {
     pub id: ReplicaId,
@@ -216,8 +230,7 @@ impl<M: Machine> Replica<M> {
         }
         self.failure.send_if_modified(|failure| {
             let news = failure.is_none();
-            let reason = || Failure { reason: describe(error), corrupt: is_corrupt(error) };
-            failure.get_or_insert_with(reason);
+            failure.get_or_insert_with(|| Failure::of(error));
             news
         });
     }

@@ -20,6 +20,7 @@ use super::members::heard;
 use super::options::GroupLimits;
 use super::progress::Progress;
 use super::retention::{self, Behind, Retention, Sizes};
+use crate::blocking::blocking;
 use crate::data::state_machine::StateMachine;
 use crate::data::view::Replica;
 use crate::log::replica::{Bounds, ReplicaLog, next};
@@ -172,7 +173,7 @@ impl<M: Machine> Keeper<M> {
             return None;
         }
         let db = self.replica.view.read().db.clone();
-        let (rows, log) = (db.engine.bytes(), self.log.stored_bytes());
+        let (rows, log) = blocking(|| (db.engine.bytes(), self.log.stored_bytes()));
         let sizes = Sizes { rows, log, snapshot_every: self.limits.snapshot_log_bytes };
         let Retention { keep_after, cut_off } = retention::decide(&behind, sizes);
         if let Some(member) = cut_off {

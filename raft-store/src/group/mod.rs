@@ -292,8 +292,10 @@ impl<M: Machine> Group<M> {
         self.inner.progress.clone()
     }
 
-    /// What the replica can say of itself.
+    /// What the replica can say of itself. It counts its files for that: [`Group::watch`] is cheaper.
     pub fn status(&self) -> ReplicaStatus {
+        let db = self.inner.replica.view.read().db.clone();
+        let data_bytes = blocking(move || db.engine.bytes());
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched().clone();
         let index = |id: &Option<crate::raft_types::LogId>| id.as_ref().map(|id| id.index);
@@ -303,7 +305,7 @@ impl<M: Machine> Group<M> {
             snapshot: index(&metrics.snapshot),
             purged: index(&metrics.purged),
             members: Members::of(&metrics),
-            data_bytes: self.inner.replica.view.read().db.engine.bytes(),
+            data_bytes,
         }
     }
 

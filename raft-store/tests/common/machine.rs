@@ -149,7 +149,7 @@ impl Machine for Kv {
             }
             BURY => self.buried += 1,
             FILL => filling(&command).into_iter().for_each(|(key, value)| rows.put(key, value)),
-            FILLED => rows.take_bulk()?,
+            FILLED => rows.take_bulk(key)?,
             PANIC => panic!("told to panic"),
             _ => return Err(EngineError::corrupt("told to fail")),
         }

@@ -50,7 +50,10 @@ impl Replica {
         let before = self.kv.clone();
         let response = self.kv.apply(&mut txn, command).expect("memory does not fail");
         self.kv.end_round(&mut txn);
-        if let Some(bulk) = bulk.filter(|_| txn.took_bulk()) {
+        if let Some(bulk) = bulk
+            && let Some(prefix) = txn.taken_bulk()
+        {
+            assert!(bulk.rows.iter().all(|(key, _)| key.starts_with(prefix)), "readers would miss a row");
             self.take(&before, bulk.rows);
         }
         self.engine.write(txn.into_batch()).expect("memory does not fail");

@@ -192,10 +192,12 @@ impl DataEngine for Database<dyn DataEngine> {
         self.engine.table(rows)
     }
 
-    fn take_table(&self, table: &Bytes, log_key: &[u8]) -> Result<(), EngineError> {
+    fn take_table(&self, table: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
         self.may_flush("take over a table")?;
         self.written.fetch_add(table.len() as u64, Ordering::Relaxed);
-        self.engine.take_table(table, log_key)
+        self.engine.take_table(table, prefix.clone(), log_key)?;
+        // At once: what a crash leaves must not depend on a thread.
+        self.engine.latest().get(&prefix).map(drop)
     }
 
     fn bytes(&self) -> u64 {
