@@ -86,7 +86,7 @@ pub mod mark {
         SNAPSHOT_BUILT = "snapshot_built";
         /// A snapshot from a leader was installed.
         SNAPSHOT_INSTALLED = "snapshot_installed";
-        /// A replica took rows over as the table in which they came.
+        /// A replica applied an entry whose rows came as a table.
         TABLE_TAKEN = "table_taken";
         /// The log was purged.
         LOG_PURGED = "log_purged";

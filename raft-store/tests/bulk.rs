@@ -94,14 +94,16 @@ async fn after_a_crash_the_same_tables_come_again() {
         node.group.propose_rows(fill(key, ROWS)).await.expect("applied");
         node.group.propose(command(APPEND, &format!("{key}/000003"), "more")).await.expect("applied");
     }
+    // Nobody has needed the rows of this one: it is not with the others yet.
+    node.group.propose_rows(fill("c", ROWS)).await.expect("applied");
     let image = crash_image(dir.path());
     let rotten = crash_image(dir.path());
     node.stop().await;
 
     let again = Node::start(1, image.path(), None, &limits()).await;
     again.group.wait_for_leader(PATIENCE).await.expect("a leader");
-    eventually("all is applied", || again.group.machine().applied() == 4).await;
-    for prefix in ["a/", "b/"] {
+    eventually("all is applied", || again.group.machine().applied() == 5).await;
+    for prefix in ["a/", "b/", "c/"] {
         assert_eq!(count(&again, prefix).expect("reads"), Answer::Count(ROWS));
     }
     let Ok(Answer::Value(Some(row))) = again.group.read_local(Query::Get("a/000003")) else {

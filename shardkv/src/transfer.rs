@@ -25,9 +25,11 @@ const ROW_OVERHEAD_BYTES: usize = 12;
 const LONG_PIECE_BYTES: usize = 64 * 1024;
 /// So many changes make a piece while the copy outruns the writers. To install one the new owner reads the row that it replaces, often from
 /// disk, and all its shards wait meanwhile.
-const CHANGES_ENOUGH: usize = 256;
+const CHANGES_ENOUGH: usize = 128;
 /// The last so many are not cut up like that: short rounds would not shrink. A write makes two, of its key and of its lane.
 const CHANGES_LAST: u64 = 2048;
+/// So many are looked at to learn how many of all still count: only the latest of each row does.
+const CHANGES_SAMPLE: u64 = 128;
 /// A new owner that is so many changes behind has stood still since it found that little remains.
 const CHANGES_STALE: u64 = 8 * CHANGES_LAST;
 
@@ -69,6 +71,7 @@ impl ShardKv {
             bytes: 0,
             bytes_max: ask.bytes_max.min(VALUE_BYTES_MAX),
             little_bytes: self.options.limits.seal_when_bytes,
+            may_rest: false,
         };
         let chunk = Chunk { shard: ask.shard.get(), config: ask.config.get(), ..cutter.cut(cursor)? };
         Ok(TransferAnswer::Chunk(chunk))
@@ -86,6 +89,8 @@ struct Cutter<'r> {
     bytes_max: usize,
     /// With no more than this to come, the new owner asks for the seal.
     little_bytes: u64,
+    /// A short piece of changes was enough to stay ahead of the writers.
+    may_rest: bool,
 }
 
 impl Cutter<'_> {
@@ -115,9 +120,7 @@ impl Cutter<'_> {
             };
         }
         self.begin_round(&mut next);
-        let before = self.bytes;
         let remaining = self.delta(&mut next)?;
-        next.round_bytes = next.round_bytes.saturating_add((self.bytes - before) as u64);
         // Once sealed, the new owner is told so by the cap of rounds: from then on it asks for the last piece, whatever
         // remains, and does not send clients back here.
         if self.moving.sealed {
@@ -184,15 +187,25 @@ impl Cutter<'_> {
         let rows = self.rows;
         let mut changes = rows.scan(&start, &self.home.table_end(Table::Change));
         let (rows_before, bytes_before) = (self.piece.len(), self.bytes);
+        let (sent_before, gathered) = (next.round_bytes, self.gathered(next.round_until)?);
         while let Some(row) = changes.next() {
             let (number, change) = decode_change(row?)?;
             let value = self.present(&change)?;
-            let enough = self.is_enough(next, self.piece.len() - rows_before, self.bytes - bytes_before);
-            if enough || !self.fits(&change.key, value.as_ref()) {
+            let (added, bytes) = (self.piece.len() - rows_before, (self.bytes - bytes_before) as u64);
+            // A piece may end only if this round has then sent about twice as many as have gathered for the next, so that rounds still halve.
+            let is_ahead = added > 0
+                && self.is_far_from_the_end(next)
+                && sent_before.saturating_add(bytes) / (bytes / added as u64) / 2 >= gathered;
+            if is_ahead && added >= CHANGES_ENOUGH || !self.fits(&change.key, value.as_ref()) {
+                self.may_rest = is_ahead && added <= CHANGES_ENOUGH;
                 return self.remaining(number, &change, changes);
             }
             self.add(change.kind, change.key, value);
             next.counter = number;
+            // What a piece takes beyond its round does not make that look longer.
+            if number <= next.round_until {
+                next.round_bytes = sent_before.saturating_add((self.bytes - bytes_before) as u64);
+            }
         }
         Ok(0)
     }
@@ -211,15 +224,23 @@ impl Cutter<'_> {
         Ok(bytes)
     }
 
-    // Whether a piece may end after so many changes of so many bytes: only if this round has then sent about twice as many as were made
-    // meanwhile, so that rounds still halve.
-    fn is_enough(&self, round: &TransferCursor, changes: usize, bytes: usize) -> bool {
-        let since = |number| self.moving.changes.saturating_sub(number);
-        if self.moving.sealed || changes < CHANGES_ENOUGH || since(round.counter) <= CHANGES_LAST {
-            return false;
+    fn is_far_from_the_end(&self, cursor: &TransferCursor) -> bool {
+        !self.moving.sealed && self.moving.changes.saturating_sub(cursor.counter) > CHANGES_LAST
+    }
+
+    // About how many rows have changed after change `number`, by those in the middle: the older a change, the likelier a later one has
+    // replaced it. Of a lane's changes hardly any is left, and they are half of all.
+    fn gathered(&self, number: u64) -> Result<u64, EngineError> {
+        let made = self.moving.changes.saturating_sub(number);
+        let count = made.min(CHANGES_SAMPLE);
+        if count == 0 {
+            return Ok(0);
         }
-        let sent = round.round_bytes.saturating_add(bytes as u64) / (bytes / changes) as u64;
-        sent / 2 >= since(round.round_until)
+        let key = |number: u64| RowKey::Change { home: self.home, number: number.saturating_add(1) }.encode();
+        let after = number + (made - count) / 2;
+        let mut sample = self.rows.scan(&key(after), &key(after + count));
+        let left = sample.try_fold(0, |left: u64, row| row.map(|_| left + 1))?;
+        Ok(made.saturating_mul(left) / count)
     }
 
     fn present(&self, change: &ChangeRow) -> Result<Option<Bytes>, EngineError> {
@@ -262,6 +283,7 @@ impl Cutter<'_> {
             rows: self.piece,
             last: last.then_some(closing),
             remaining_bytes,
+            may_rest: self.may_rest,
             ..Chunk::default()
         }
     }

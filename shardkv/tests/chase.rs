@@ -26,6 +26,8 @@ struct Chase {
     remaining_bytes: u64,
     /// How many rows each piece had, and whether it could travel as a table.
     all: Vec<(usize, bool)>,
+    /// After how many the new owner was told that it may rest.
+    rests: u32,
 }
 
 // Applies commands together, as a busy group does.
@@ -84,16 +86,17 @@ fn ask(source: &Replica, cursor: TransferCursor, seal: bool, bytes_max: usize) -
 fn chase(keys: u64, writes_per_piece: u64, bytes_max: usize) -> Chase {
     let (mut source, mut target) = owners(keys);
     let (mut written, mut pieces, mut remaining_bytes) = (keys, 0, 0);
-    let mut all = Vec::new();
+    let (mut all, mut rests) = (Vec::new(), 0);
     loop {
         let (cursor, seal) = next_pull(&target);
         if seal {
-            return Chase { pieces, rounds: cursor.rounds, remaining_bytes, all };
+            return Chase { pieces, rounds: cursor.rounds, remaining_bytes, all, rests };
         }
         pieces += u32::from(cursor.phase() == TransferPhase::Delta);
         assert!(pieces < 1000, "it does not end");
         let TransferAnswer::Chunk(chunk) = ask(&source, cursor, seal, bytes_max) else { panic!("no piece") };
         remaining_bytes = chunk.remaining_bytes;
+        rests += u32::from(chunk.may_rest);
         let (rows, insert) = (chunk.rows.len(), Command { kind: Some(Kind::InsertShards(chunk)) });
         all.push((rows, target.kv.part(&insert, 1).is_some()));
         apply(&mut target, insert.kind);
@@ -159,14 +162,23 @@ fn a_copy_that_is_far_ahead_takes_few_changes_at_a_time() {
     let Chase { all, rounds, remaining_bytes, .. } = chase(80_000, 50, 256 << 10);
     let changes: Vec<_> = all.iter().filter(|(_, table)| !table).map(|(rows, _)| *rows).collect();
     // The first of them also has the last rows, and the one session.
-    assert!(matches!(changes[..], [_, 256, 256, .., ..=51]), "{changes:?}");
+    assert!(matches!(changes[..], [_, 128, 128, .., ..=51]), "{changes:?}");
     assert_eq!((rounds, remaining_bytes), (1, 0));
 }
 
 #[test]
 fn small_pieces_are_no_reason_to_slow_writers() {
-    for writes_per_piece in (150..=450).step_by(50) {
+    for writes_per_piece in (50..=450).step_by(25) {
         let Chase { all, rounds, .. } = chase(20_000, writes_per_piece, 256 << 10);
         assert_eq!(rounds, 1, "{writes_per_piece} writes with each of {all:?}");
     }
+}
+
+#[test]
+fn only_a_copy_that_is_twice_as_fast_as_the_writers_may_rest() {
+    // Each write is two changes, but those of the lane replace each other.
+    let Chase { pieces, rests, rounds, .. } = chase(80_000, 50, 256 << 10);
+    assert!(rounds == 1 && rests >= 10, "{rests} rests in {pieces} pieces");
+    let Chase { pieces, rests, rounds, .. } = chase(80_000, 150, 256 << 10);
+    assert!(rounds == 1 && rests <= 3, "{rests} rests in {pieces} pieces: only the first of a round");
 }

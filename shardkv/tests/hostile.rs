@@ -121,6 +121,7 @@ fn chunk() -> BoxedStrategy<Chunk> {
             last,
             remaining_bytes,
             bulk: None,
+            may_rest: false,
         })
         .boxed()
 }

@@ -1,4 +1,4 @@
-//! Pieces asked for before their turn: while one is committed, the next one is on its way, whether clients are at work or not.
+//! Pieces asked for before their turn: while one is committed, the next one is on its way, unless clients are at work.
 //!
 //! That is safe in the base copy, where a piece may be as old as it likes (see `shardkv/src/transfer.rs`). What was asked for and is not
 //! wanted after all is dropped, and asked for again by whoever drives the move then.

@@ -32,7 +32,7 @@ const CAREFUL_CHUNK_BYTES: usize = 1024 * 1024;
 const QUICK: Duration = Duration::from_millis(250);
 const GROWTH: usize = 4;
 /// The longest rest after one piece: a move must go on, however slow everything is.
-const REST_MAX: Duration = Duration::from_millis(20);
+const REST_MAX: Duration = Duration::from_millis(100);
 /// How long a slot is kept for the next piece, which follows when the last one is committed at the latest. After that others may have it:
 /// nobody may lead the move here any more.
 const KEEP: Duration = Duration::from_secs(1);

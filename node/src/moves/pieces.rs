@@ -38,6 +38,8 @@ struct Piece {
     last: bool,
     /// Little remained after the last one that came, and it was not sealed.
     caught_up: bool,
+    /// The last one that came said that the copy of changes has time to spare.
+    may_rest: bool,
     /// How often the seal was put off.
     hesitations: u32,
 }
@@ -64,6 +66,7 @@ impl Pieces {
             busy_there: last.is_some_and(|last| last.busy_there),
             last: false,
             caught_up: last.is_some_and(|last| last.caught_up),
+            may_rest: last.is_some_and(|last| last.may_rest),
             hesitations: last.map_or(0, |last| last.hesitations),
         };
         pieces.insert(shard, piece);
@@ -88,7 +91,7 @@ impl Pieces {
     /// It can be proposed. The seal is due once no more than `seal_when_bytes` remain.
     pub fn came(&self, shard: ShardId, chunk: &Chunk, seal_when_bytes: u64) {
         if let Some(piece) = self.0.lock().get_mut(&shard) {
-            piece.last = chunk.last.is_some();
+            (piece.last, piece.may_rest) = (chunk.last.is_some(), chunk.may_rest);
             piece.caught_up = !chunk.is_sealed() && chunk.remaining_bytes <= seal_when_bytes;
         }
     }
@@ -101,6 +104,11 @@ impl Pieces {
         let hesitates = piece.busy_there && is_slow && piece.hesitations < HESITATIONS_MAX;
         piece.hesitations += u32::from(hesitates);
         hesitates
+    }
+
+    /// Whether the copy of changes has time to spare.
+    pub fn may_rest(&self, shard: ShardId) -> bool {
+        self.0.lock().get(&shard).is_some_and(|piece| piece.may_rest && !piece.caught_up)
     }
 
     /// Whether what came is the last piece.

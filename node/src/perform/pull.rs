@@ -90,9 +90,11 @@ impl Inner {
         if hesitates && matches!(&transfer, TransferAnswer::Chunk(chunk) if chunk.rows.is_empty()) {
             transfer = self.fetch(key, from, &GetShardsDataRequest { seal, ..request.clone() }, seal).await?;
         }
-        if let TransferAnswer::Chunk(chunk) = &transfer {
+        if let TransferAnswer::Chunk(chunk) = &mut transfer {
             self.ask_ahead(from, request, chunk);
             self.pieces.came(shard, chunk, self.seal_when_bytes);
+            // A replica of an earlier build would stop at it.
+            chunk.may_rest = false;
             if chunk.last.is_some() && planted::is(Bug::DeleteBeforeInstall) {
                 drop(self.delete_at_source(shard, config, from).await);
             }
@@ -125,8 +127,12 @@ impl Inner {
         async move { peers.ask(from, config, |peer| peer.get_shards_data(request.clone())).await }
     }
 
+    // Not while clients are at work: one thing at a time leaves them a processor.
     fn ask_ahead(&self, from: GroupId, request: GetShardsDataRequest, chunk: &Chunk) {
         let Some(next) = follows(chunk) else { return };
+        if self.pieces.busy(ShardId(chunk.shard)) && !self.env.faults.fires(site::HASTY_MOVE) {
+            return;
+        }
         let next = GetShardsDataRequest { cursor: Some(next.clone()), ..request };
         let machine = self.group.machine();
         let awaited = |shard| machine.phase(shard) == ShardPhase::Pulling;
@@ -137,11 +143,11 @@ impl Inner {
         Key { gid: self.replica.gid, config, shard }
     }
 
-    // Clients come first, but for the short last part: that is for them. Gives the size of the next piece.
+    // Clients come first, but changes must be copied faster than they are made, and the short last part is for clients. Gives the size of the next piece.
     async fn give_way(&self, shard: ShardId, cursor: &TransferCursor) -> usize {
         let (busy, last) = self.pieces.look(shard, self.pace.ops());
         if busy
-            && cursor.phase() == TransferPhase::Rows
+            && (cursor.phase() == TransferPhase::Rows || self.pieces.may_rest(shard))
             && let Some((_, took)) = last
         {
             self.pace.rest(took).await;

@@ -281,7 +281,7 @@ pub fn cannot_drain(local: &Local, controller: &Group<ShardCtrler>, wish: &Drain
         takers.first().filter(|_| nobody).map(|taker| (group.gid, *taker))
     })?;
     let message = format!(
-        "node: no node that is heard can take the replica of group {gid} on node {node}: {}; bring it back, or start another node, and retry, \
+        "node: no node that is in touch can take the replica of group {gid} on node {node}: {}; bring it back, or start another node, and retry, \
          or give the replica up first: flotilla ctl remove-replica {gid} {node}",
         silent(local, taker)
     );

@@ -60,6 +60,11 @@ pub trait DataEngine: Engine {
         self.write(batch)
     }
 
+    /// Whether a snapshot would have to do what [`DataEngine::take_table`] has put off.
+    fn has_waiting_tables(&self) -> bool {
+        false
+    }
+
     /// Waits for what the write of `batch` would have to wait for, so that it will be quick; but no longer for background work once `is_closed`.
     fn prepare_write(&self, _batch: &WriteBatch, _is_closed: &dyn Fn() -> bool) {}
 

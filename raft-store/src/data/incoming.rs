@@ -106,7 +106,7 @@ impl Incoming {
         let mut thread = self.thread.lock();
         if thread.as_ref().is_none_or(JoinHandle::is_finished) {
             let incoming = self.clone();
-            // What fails is kept, and the next table or write says it.
+            // What fails is kept, and whoever needs them next hears it.
             let ingest = move || drop(incoming.ingest());
             *thread = Some(std::thread::Builder::new().name("flotilla-tables".to_owned()).spawn(ingest)?);
         }

@@ -282,7 +282,7 @@ mod tests {
         for table in 0..count as u64 {
             let row = |n: u64| ((table * 10 + n).to_be_bytes().to_vec().into(), noise(n, 300).into());
             let made = data.table(&(0..10).map(row).collect::<Vec<_>>()).expect("a table");
-            data.take_table(&made, Bytes::new(), b"").expect("taken");
+            data.take_table(&made, "".into(), b"").expect("taken");
             most = most.max(tables());
         }
         assert!(most >= enough, "{most} at most: nothing to merge");

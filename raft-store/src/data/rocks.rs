@@ -289,8 +289,6 @@ impl DataEngine for RocksData {
         }
         self.log_tables.set_loading(loading);
         let _outdated = self.rows.recent.write().arrived.take();
-        // Clients are about to read. What fails here fails again then.
-        let _ = blocking(|| self.rows.incoming.ingest());
         if let Err(error) = blocking(|| tuning::merge_late(&self.rows.db, loading)) {
             tracing::warn!(%error, "cannot change how soon tables are merged: reads or a restore are slower");
         }
@@ -322,7 +320,17 @@ impl DataEngine for RocksData {
     }
 
     fn take_table(&self, table: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
-        self.rows.incoming.add(table, prefix, |to| self.log_tables.link(log_key, to))
+        // No client waits behind those of a dump, and they may overlap: together, RocksDB would put them where they must be merged.
+        let at_once = self.loading.load(Ordering::Relaxed);
+        if at_once {
+            self.rows.settle()?;
+        }
+        self.rows.incoming.add(table, prefix, |to| self.log_tables.link(log_key, to))?;
+        if at_once { self.rows.incoming.ingest() } else { Ok(()) }
+    }
+
+    fn has_waiting_tables(&self) -> bool {
+        self.rows.incoming.bytes() > 0
     }
 
     fn prepare_write(&self, batch: &WriteBatch, is_closed: &dyn Fn() -> bool) {

@@ -9,7 +9,7 @@ use flotilla_proto::faults::Faults;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::engine::{Reader, Rows};
 use flotilla_types::{EngineError, Machine, WriteBatch};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
 use super::dir::{Db, ReplicaDir};
@@ -92,6 +92,9 @@ impl<M> Clone for View<M> {
         Self { machine: self.machine.clone(), db: self.db.clone(), applied: self.applied.clone() }
     }
 }
+
+/// So often a reader prepares a snapshot again because a table came meanwhile. Then writers wait for it.
+const PREPARATIONS_MAX: usize = 3;
 
 /// Why a replica can go on no more.
 #[derive(Clone, Debug)]
@@ -188,8 +191,7 @@ impl<M: Machine> Replica<M> {
 
     /// Both, with the index of the last entry applied at that moment (0: none).
     pub fn read_at<T>(&self, much: bool, use_view: impl FnOnce(u64, &M, &dyn Reader) -> T) -> T {
-        self.prepare_snapshot();
-        let held = self.view.read();
+        let held = self.hold_for_snapshot();
         let (machine, db) = (held.machine.clone(), held.db.clone());
         let applied = held.applied.last.as_ref().map_or(0, |id| id.index);
         let rows = MachineRows(if much { db.engine.survey() } else { db.engine.snapshot() });
@@ -198,9 +200,17 @@ impl<M: Machine> Replica<M> {
     }
 
     /// Does what a snapshot would do first, before the lock is taken: not while writers wait for it.
-    fn prepare_snapshot(&self) {
-        let db = self.view.read().db.clone();
-        db.engine.prepare_snapshot();
+    fn hold_for_snapshot(&self) -> RwLockReadGuard<'_, View<M>> {
+        for _ in 0..PREPARATIONS_MAX {
+            let db = self.view.read().db.clone();
+            db.engine.prepare_snapshot();
+            drop(db);
+            let held = self.view.read();
+            if !held.db.engine.has_waiting_tables() {
+                return held;
+            }
+        }
+        self.view.read()
     }
 
     /// The same for what is done in no time: nothing is applied meanwhile.
@@ -213,8 +223,7 @@ impl<M: Machine> Replica<M> {
 
     /// What may be swept, and the database it was found in.
     pub fn garbage(&self) -> Result<(Arc<Db>, Vec<(Bytes, Bytes)>), EngineError> {
-        self.prepare_snapshot();
-        let held = self.view.read();
+        let held = self.hold_for_snapshot();
         let (machine, db) = (held.machine.clone(), held.db.clone());
         let rows = MachineRows(db.engine.snapshot());
         drop(held);

@@ -111,7 +111,7 @@ impl<M: Machine> Keeper<M> {
     }
 
     /// Another snapshot of the same moment would be the same one: then the next entry is waited for.
-    fn has_news(&self, applied: Option<u64>) -> bool {
+    pub fn has_news(&self, applied: Option<u64>) -> bool {
         applied.map_or(0, |index| index + 1) > self.snapshot_next()
     }
 

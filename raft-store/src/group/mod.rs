@@ -319,7 +319,7 @@ impl<M: Machine> Group<M> {
             links: self.inner.links.clone(),
         };
         // Raft's own numbers lag behind what was answered; the replica's do not.
-        let news = *self.inner.replica.applied_next.borrow() > keeper.snapshot_next();
+        let news = keeper.has_news(self.inner.replica.applied_next.borrow().checked_sub(1));
         let purge = if news { keeper.snapshot_and_purge().await } else { keeper.purge().await };
         match purge {
             Purge::Done | Purge::Held => Ok(()),

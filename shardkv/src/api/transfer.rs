@@ -137,6 +137,9 @@ pub struct Chunk {
     /// In the log: the rows travel beside the command, and there are none above.
     #[prost(message, optional, tag = "8")]
     pub bulk: Option<BulkRows>,
+    /// The copy of changes is so far ahead of the writers that it may rest. For the new owner's leader: never in the log.
+    #[prost(bool, tag = "9")]
+    pub may_rest: bool,
 }
 
 impl Chunk {

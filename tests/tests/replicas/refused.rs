@@ -85,7 +85,7 @@ async fn b28_a_group_never_loses_its_majority_to_a_wish() {
     assert!(dead.iter().all(|words| many.contains(words)), "{many}");
     // Of the controller's replicas none could go anywhere but to node 4.
     let room = [
-        "no node that is heard can take",
+        "no node that is in touch can take",
         "group 0 on node 1",
         "node 4 has not been heard",
         "bring it back, or start another node",
