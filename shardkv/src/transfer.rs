@@ -187,7 +187,8 @@ impl Cutter<'_> {
         let rows = self.rows;
         let mut changes = rows.scan(&start, &self.home.table_end(Table::Change));
         let (rows_before, bytes_before) = (self.piece.len(), self.bytes);
-        let (sent_before, gathered) = (next.round_bytes, self.gathered(next.round_until)?);
+        let sent_before = next.round_bytes;
+        let gathered = if self.is_far_from_the_end(next) { self.gathered(next.round_until)? } else { 0 };
         while let Some(row) = changes.next() {
             let (number, change) = decode_change(row?)?;
             let value = self.present(&change)?;
