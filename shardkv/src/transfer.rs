@@ -89,7 +89,7 @@ struct Cutter<'r> {
     bytes_max: usize,
     /// With no more than this to come, the new owner asks for the seal.
     little_bytes: u64,
-    /// A short piece of changes was enough to stay ahead of the writers.
+    /// A short piece of changes was enough to stay ahead of the writers, and no round has failed to shrink.
     may_rest: bool,
 }
 
@@ -167,13 +167,14 @@ impl Cutter<'_> {
     // A round is over when the copy has passed all that had changed when it began, in however many pieces. It counts if it was not a
     // quarter smaller than the one before: then the copy does not catch up with the writers. The first is compared with nothing: it
     // has also what changed while the shard waited for its turn.
-    // One that would fit into the pause need not shrink, unless it is that short only because pieces are.
+    // One that would fit into the pause need not shrink, unless it is that short only because pieces are, or writers have replaced the rest.
     fn begin_round(&self, next: &mut TransferCursor) {
         if next.counter < next.round_until {
             return;
         }
         let (sent, before) = (next.round_bytes, next.bytes_before);
-        let fits_pause = sent <= self.little_bytes && self.bytes_max as u64 > self.little_bytes;
+        let is_little = sent <= self.little_bytes && !self.is_far_from_the_end(next);
+        let fits_pause = is_little && self.bytes_max as u64 > self.little_bytes;
         let counts = before > 0 && !fits_pause && sent >= before - before / 4;
         next.rounds = next.rounds.saturating_add(u32::from(counts));
         next.round_until = self.moving.changes;
@@ -198,7 +199,7 @@ impl Cutter<'_> {
                 && self.is_far_from_the_end(next)
                 && sent_before.saturating_add(bytes) / (bytes / added as u64) / 2 >= gathered;
             if is_ahead && added >= CHANGES_ENOUGH || !self.fits(&change.key, value.as_ref()) {
-                self.may_rest = is_ahead && added <= CHANGES_ENOUGH;
+                self.may_rest = is_ahead && added <= CHANGES_ENOUGH && next.rounds <= 1;
                 return self.remaining(number, &change, changes);
             }
             self.add(change.kind, change.key, value);

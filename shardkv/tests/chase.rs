@@ -182,3 +182,12 @@ fn only_a_copy_that_is_twice_as_fast_as_the_writers_may_rest() {
     let Chase { pieces, rests, rounds, .. } = chase(80_000, 150, 256 << 10);
     assert!(rounds == 1 && rests <= 3, "{rests} rests in {pieces} pieces: only the first of a round");
 }
+
+#[test]
+fn a_copy_ends_whose_changes_are_all_replaced_between_two_pieces() {
+    for (keys, writes_per_piece) in [(2000, 2000), (1500, 3000), (1100, 1100), (3000, 3000)] {
+        let Chase { rounds, rests, .. } = chase(keys, writes_per_piece, 256 << 10);
+        assert_eq!(rounds, 7, "{keys} keys");
+        assert!(rests <= 2, "{keys} keys: {rests} rests, while writers were slowed");
+    }
+}

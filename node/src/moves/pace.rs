@@ -178,9 +178,9 @@ impl Pace {
         })
     }
 
-    /// Rests as long as the last piece took: clients come first.
-    pub async fn rest(&self, took: Duration) {
-        sleep(took.min(REST_MAX)).await;
+    /// Rests so long, up to a bound: clients come first.
+    pub async fn rest(&self, wanted: Duration) {
+        sleep(wanted.min(REST_MAX)).await;
     }
 }
 

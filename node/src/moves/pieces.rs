@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::Chunk;
+use flotilla_proto::kv_v1::{Chunk, TransferPhase};
 use flotilla_types::ShardId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -40,6 +40,8 @@ struct Piece {
     caught_up: bool,
     /// The last one that came said that the copy of changes has time to spare.
     may_rest: bool,
+    /// How long the last one that came waited for the speed limit.
+    throttled: Duration,
     /// How often the seal was put off.
     hesitations: u32,
 }
@@ -67,6 +69,7 @@ impl Pieces {
             last: false,
             caught_up: last.is_some_and(|last| last.caught_up),
             may_rest: last.is_some_and(|last| last.may_rest),
+            throttled: last.map_or(Duration::ZERO, |last| last.throttled),
             hesitations: last.map_or(0, |last| last.hesitations),
         };
         pieces.insert(shard, piece);
@@ -106,9 +109,21 @@ impl Pieces {
         hesitates
     }
 
-    /// Whether the copy of changes has time to spare.
-    pub fn may_rest(&self, shard: ShardId) -> bool {
-        self.0.lock().get(&shard).is_some_and(|piece| piece.may_rest && !piece.caught_up)
+    /// It has waited so long for the speed limit.
+    pub fn throttled(&self, shard: ShardId, waited: Duration) {
+        if let Some(piece) = self.0.lock().get_mut(&shard) {
+            piece.throttled = waited;
+        }
+    }
+
+    /// How long to rest before the next piece, which begins in `phase`: as long as the last one was work, if clients are at work too.
+    /// Changes must be copied faster than they are made, so there only if the old owner says that there is time.
+    pub fn rest(&self, shard: ShardId, phase: TransferPhase) -> Option<Duration> {
+        let piece = self.0.lock().get(&shard).copied()?;
+        let has_time = phase == TransferPhase::Rows || piece.may_rest && !piece.caught_up;
+        let (_, took) = piece.done.filter(|_| has_time && piece.busy())?;
+        // Waiting for the limit was no work, but a rest already.
+        Some(took.saturating_sub(2 * piece.throttled))
     }
 
     /// Whether what came is the last piece.
@@ -151,6 +166,26 @@ impl Pieces {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_move_rests_as_long_as_it_worked_if_it_has_time() {
+        let (pieces, shard, ms) = (Pieces::default(), ShardId(1), Duration::from_millis);
+        let rest_after = async |ops, may_rest, throttled, phase| {
+            pieces.begin(shard, 1);
+            tokio::time::sleep(ms(30 + throttled)).await;
+            pieces.throttled(shard, ms(throttled));
+            pieces.came(shard, &Chunk { may_rest, remaining_bytes: 2, ..Chunk::default() }, 1);
+            pieces.committed(shard);
+            pieces.look(shard, ops);
+            pieces.rest(shard, phase)
+        };
+        pieces.look(shard, 0);
+        assert_eq!(rest_after(1, false, 0, TransferPhase::Rows).await, Some(ms(30)));
+        assert_eq!(rest_after(1, false, 0, TransferPhase::Rows).await, None, "nobody is at work");
+        assert_eq!(rest_after(2, false, 20, TransferPhase::Rows).await, Some(ms(10)));
+        assert_eq!(rest_after(3, false, 0, TransferPhase::Delta).await, None);
+        assert_eq!(rest_after(4, true, 0, TransferPhase::Delta).await, Some(ms(30)));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_seal_waits_for_a_quick_piece_but_not_for_ever() {

@@ -9,6 +9,7 @@ use flotilla_proto::kv_v1::{
 use flotilla_shardkv::Outcome;
 use flotilla_types::planted::{self, Bug};
 use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
+use tokio::time::Instant;
 
 use super::Inner;
 use crate::moves::{Key, Slot};
@@ -143,14 +144,11 @@ impl Inner {
         Key { gid: self.replica.gid, config, shard }
     }
 
-    // Clients come first, but changes must be copied faster than they are made, and the short last part is for clients. Gives the size of the next piece.
+    // Clients come first, but for the short last part: that is for them. Gives the size of the next piece.
     async fn give_way(&self, shard: ShardId, cursor: &TransferCursor) -> usize {
         let (busy, last) = self.pieces.look(shard, self.pace.ops());
-        if busy
-            && (cursor.phase() == TransferPhase::Rows || self.pieces.may_rest(shard))
-            && let Some((_, took)) = last
-        {
-            self.pace.rest(took).await;
+        if let Some(rest) = self.pieces.rest(shard, cursor.phase()) {
+            self.pace.rest(rest).await;
         }
         let bytes = self.pace.chunk_bytes(cursor.phase(), busy, last, self.chunk_bytes);
         self.pieces.begin(shard, bytes);
@@ -191,7 +189,9 @@ impl Inner {
         self.moves.received(key, &chunk, bytes);
         // Whoever writes to the shard waits for its last piece.
         if !is_closing {
+            let began = Instant::now();
             self.unless_taken_back(key, from, self.pace.flow(bytes)).await;
+            self.pieces.throttled(key.shard, began.elapsed());
         }
         Ok(TransferAnswer::Chunk(chunk))
     }
