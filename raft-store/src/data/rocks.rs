@@ -189,9 +189,9 @@ impl RocksRows {
             recent.sound()?;
             recent.leaving.clone()
         };
-        let tables = self.incoming.ingest();
-        let Some(leaving) = leaving else { return tables };
-        let written = tables.and_then(|()| self.write(leaving.batch()));
+        self.incoming.ingest().inspect_err(|error| self.recent.write().failure = Some(Failure::of(error)))?;
+        let Some(leaving) = leaving else { return Ok(()) };
+        let written = self.write(leaving.batch());
         let mut recent = self.recent.write();
         match &written {
             Ok(()) => recent.arrived = recent.leaving.take(),
