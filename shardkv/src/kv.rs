@@ -226,8 +226,14 @@ impl Machine for ShardKv {
         }
     }
 
-    fn is_brief(query: &Query) -> bool {
-        matches!(query, Query::Get { .. } | Query::RefusalAhead(_) | Query::Freeze(_) | Query::Status)
+    fn is_brief(&self, query: &Query) -> bool {
+        match query {
+            Query::Get { .. } | Query::RefusalAhead(_) | Query::Freeze(_) | Query::Status => true,
+            Query::Transfer { shard, config, cursor: Some(cursor), .. } => {
+                self.is_close_behind(*shard, *config, cursor)
+            }
+            _ => false,
+        }
     }
 
     fn is_survey(query: &Query) -> bool {

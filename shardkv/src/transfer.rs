@@ -28,6 +28,9 @@ const LONG_PIECE_BYTES: usize = 64 * 1024;
 const CHANGES_ENOUGH: usize = 128;
 /// The last so many are not cut up like that: short rounds would not shrink. A write makes two, of its key and of its lane.
 const CHANGES_LAST: u64 = 2048;
+/// The last so many are fetched one by one, by their numbers. They were written a moment ago, and to read rows in order an engine must first
+/// sort all such: that took as long as a commit, in the middle of the pause.
+const CHANGES_CLOSE: u64 = 1024;
 /// So many are looked at to learn how many of all still count: only the latest of each row does.
 const CHANGES_SAMPLE: u64 = 128;
 /// A new owner that is so many changes behind has stood still since it found that little remains.
@@ -76,6 +79,15 @@ impl ShardKv {
         let chunk = Chunk { shard: ask.shard.get(), config: ask.config.get(), ..cutter.cut(cursor)? };
         Ok(TransferAnswer::Chunk(chunk))
     }
+
+    /// Whether the piece at `cursor` is cut from a few single rows.
+    pub(crate) fn is_close_behind(&self, shard: ShardId, config: ConfigNum, cursor: &TransferCursor) -> bool {
+        matches!(self.stand(shard, config), Stand::Leaving(moving) if is_close(&moving, cursor))
+    }
+}
+
+fn is_close(moving: &BePulling, cursor: &TransferCursor) -> bool {
+    cursor.phase() == TransferPhase::Delta && moving.changes.saturating_sub(cursor.counter) <= CHANGES_CLOSE
 }
 
 /// Cuts one piece.
@@ -93,7 +105,7 @@ struct Cutter<'r> {
     may_rest: bool,
 }
 
-impl Cutter<'_> {
+impl<'r> Cutter<'r> {
     // Goes on through the phases until the piece is full or there is no more.
     fn cut(mut self, cursor: TransferCursor) -> Result<Chunk, EngineError> {
         let mut next = cursor.clone();
@@ -184,9 +196,7 @@ impl Cutter<'_> {
     // Adds what changed after the cursor, as it is now, and moves the cursor exactly past what was added. Gives the
     // bytes that remain beyond.
     fn delta(&mut self, next: &mut TransferCursor) -> Result<u64, EngineError> {
-        let start = RowKey::Change { home: self.home, number: next.counter.saturating_add(1) }.encode();
-        let rows = self.rows;
-        let mut changes = rows.scan(&start, &self.home.table_end(Table::Change));
+        let mut changes = self.changes(next);
         let (rows_before, bytes_before) = (self.piece.len(), self.bytes);
         let sent_before = next.round_bytes;
         let gathered = if self.is_far_from_the_end(next) { self.gathered(next.round_until)? } else { 0 };
@@ -210,6 +220,18 @@ impl Cutter<'_> {
             }
         }
         Ok(0)
+    }
+
+    // The change rows after the cursor, in order.
+    fn changes(&self, cursor: &TransferCursor) -> Rows<'r> {
+        let (rows, home) = (self.rows, self.home);
+        let key_after = move |number: u64| RowKey::Change { home, number: number.saturating_add(1) }.encode();
+        if !is_close(&self.moving, cursor) {
+            return rows.scan(&key_after(cursor.counter), &home.table_end(Table::Change));
+        }
+        Box::new((cursor.counter..self.moving.changes).map(key_after).filter_map(move |key| {
+            rows.get(&key).map(|found| found.map(|value| (key.into(), value))).transpose()
+        }))
     }
 
     // The bytes of this change and those that follow. Only whether they are little must be known; the rest is taken to be like the first ones.

@@ -4,13 +4,15 @@
 
 mod world;
 
-use flotilla_shardkv::api::command::{Kind, Write};
+use bytes::Bytes;
+use flotilla_shardkv::api::command::{Kind, Seal, Write};
 use flotilla_shardkv::api::op::Op;
 use flotilla_shardkv::api::{
     Answer, Code, Command, Query, TransferAnswer, TransferCursor, TransferPhase, WriteId,
 };
 use flotilla_shardkv::{Action, Options};
-use flotilla_types::{ConfigNum, Engine, GroupId, Machine, ShardConfig, ShardId, Txn};
+use flotilla_types::engine::Rows;
+use flotilla_types::{ConfigNum, Engine, EngineError, GroupId, Machine, Reader, ShardConfig, ShardId, Txn};
 use world::Replica;
 
 const NOW_MS: u64 = 1_000_000;
@@ -189,5 +191,47 @@ fn a_copy_ends_whose_changes_are_all_replaced_between_two_pieces() {
         let Chase { rounds, rests, .. } = chase(keys, writes_per_piece, 256 << 10);
         assert_eq!(rounds, 7, "{keys} keys");
         assert!(rests <= 2, "{keys} keys: {rests} rests, while writers were slowed");
+    }
+}
+
+/// Rows that are not to be read in order.
+struct Unsorted<'a>(&'a dyn Reader);
+
+impl Reader for Unsorted<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.0.get(key)
+    }
+
+    fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> Rows<'a> {
+        panic!("a scan, while writers wait")
+    }
+}
+
+#[test]
+fn the_last_piece_is_cut_from_single_rows_unless_it_is_long() {
+    // A write is two changes.
+    for (count, is_brief) in [(0, true), (1, true), (512, true), (513, false)] {
+        let (mut source, mut target) = owners(10);
+        let TransferAnswer::Chunk(rows) = ask(&source, next_pull(&target).0, false, PIECE_BYTES) else {
+            panic!("no piece")
+        };
+        apply(&mut target, [Kind::InsertShards(rows)]);
+        let cursor = Some(next_pull(&target).0);
+        apply(&mut source, writes(10..10 + count, 300));
+        apply(
+            &mut source,
+            [Kind::Seal(Seal { shard: 0, config: 2, cursor: cursor.clone(), now_ms: NOW_MS })],
+        );
+        let (shard, config) = (ShardId(0), ConfigNum(2));
+        let query = Query::Transfer { shard, config, cursor, seal: true, bytes_max: 1 << 20 };
+        assert_eq!(source.kv.is_brief(&query), is_brief, "{count} writes");
+        let view = source.engine.view();
+        let rows: &dyn Reader = if is_brief { &Unsorted(&view) } else { &view };
+        let Ok(Answer::Transfer(TransferAnswer::Chunk(last))) = source.kv.query(rows, query) else {
+            panic!("no piece")
+        };
+        // Each key once, and the lane.
+        assert_eq!(last.rows.len() as u64, count.min(300) + count.min(1), "{count} writes");
+        assert!(last.last.is_some());
     }
 }

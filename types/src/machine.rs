@@ -90,13 +90,13 @@ pub trait Machine: Clone + Send + Sync + 'static {
     fn query(&self, rows: &dyn Reader, query: Self::Query) -> Result<Self::Answer, EngineError>;
 
     /// Whether a query is answered from the machine and a few single rows: then nothing is applied while it is answered, and no
-    /// snapshot of the rows is taken for it.
-    fn is_brief(query: &Self::Query) -> bool {
+    /// snapshot of the rows is taken for it. A later machine may be the one to answer; only speed depends on being right.
+    fn is_brief(&self, query: &Self::Query) -> bool {
         let _ = query;
         false
     }
 
-    /// Whether a query reads many rows that nobody needs again soon. They drive nothing else out of memory then, and whoever asks may wait
+    /// Whether a query that is not brief reads many rows that nobody needs again soon. They drive nothing else out of memory then, and whoever asks may wait
     /// for the disk without holding up others.
     fn is_survey(query: &Self::Query) -> bool {
         let _ = query;

@@ -106,7 +106,7 @@ impl Incoming {
         let mut thread = self.thread.lock();
         if thread.as_ref().is_none_or(JoinHandle::is_finished) {
             let incoming = self.clone();
-            // What fails is kept, and whoever needs them next hears it.
+            // What fails is kept, and the next write says it.
             let ingest = move || drop(incoming.ingest());
             *thread = Some(std::thread::Builder::new().name("flotilla-tables".to_owned()).spawn(ingest)?);
         }
@@ -145,9 +145,19 @@ impl Incoming {
         self.state.lock().tables.iter().any(|table| key.starts_with(&table.prefix))
     }
 
-    /// How many bytes wait; 0: no table does.
+    /// Whether RocksDB has all of them.
+    pub fn is_empty(&self) -> bool {
+        self.state.lock().tables.is_empty()
+    }
+
+    /// How many bytes wait.
     pub fn bytes(&self) -> u64 {
-        self.state.lock().tables.iter().map(|table| table.bytes.max(1)).sum()
+        self.state.lock().tables.iter().map(|table| table.bytes).sum()
+    }
+
+    /// Fails once a table could not be handed over: no row may follow it.
+    pub fn sound(&self) -> Result<(), EngineError> {
+        self.state.lock().sound()
     }
 
     /// Waits until its thread has let go of the database.
@@ -256,7 +266,8 @@ mod tests {
         data.take_table(&vec![7; 1000].into(), "a".into(), b"").expect("nobody has looked at it");
         put(&data, "x", "later").expect("in memory");
         assert!(data.latest().get(b"a1").is_err() && data.latest().get(b"a1").is_err());
-        assert!(data.flush().is_err() && put(&data, "y", "later").is_err());
+        assert!(put(&data, "y", "later").is_err(), "also a write that would end in memory");
+        assert!(data.flush().is_err());
         drop(data);
         assert_eq!(get(&open(dir.path()), "x"), None, "its entry would not be applied again");
     }

@@ -189,7 +189,7 @@ impl RocksRows {
             recent.sound()?;
             recent.leaving.clone()
         };
-        self.incoming.ingest().inspect_err(|error| self.recent.write().failure = Some(Failure::of(error)))?;
+        self.incoming.ingest()?;
         let Some(leaving) = leaving else { return Ok(()) };
         let written = self.write(leaving.batch());
         let mut recent = self.recent.write();
@@ -216,7 +216,7 @@ impl RocksRows {
 
     /// The same in the middle of other tasks.
     fn settle_among_tasks(&self) -> Result<(), EngineError> {
-        let takes_long = self.carrying.is_locked() || self.incoming.bytes() > 0 || {
+        let takes_long = self.carrying.is_locked() || !self.incoming.is_empty() || {
             let recent = self.recent.read();
             recent.leaving.is_some() || recent.rows.bytes() > *RECENT_BYTES.start()
         };
@@ -257,6 +257,7 @@ impl Engine for RocksData {
             let _outdated = self.rows.recent.write().arrived.take();
             return self.rows.write(rocks_batch(&batch));
         }
+        self.rows.incoming.sound()?;
         {
             let mut recent = self.rows.recent.write();
             recent.sound()?;
@@ -330,7 +331,7 @@ impl DataEngine for RocksData {
     }
 
     fn has_waiting_tables(&self) -> bool {
-        self.rows.incoming.bytes() > 0
+        !self.rows.incoming.is_empty()
     }
 
     fn prepare_write(&self, batch: &WriteBatch, is_closed: &dyn Fn() -> bool) {

@@ -175,7 +175,7 @@ impl<M: Machine> Group<M> {
     /// answers must be equal too.
     pub fn read_local_at(&self, query: M::Query) -> Result<(u64, M::Answer), ReadError> {
         let replica = &self.inner.replica;
-        let (is_brief, is_survey) = (M::is_brief(&query), M::is_survey(&query));
+        let (is_brief, is_survey) = (replica.machine().is_brief(&query), M::is_survey(&query));
         let answer = |applied, machine: &M, rows: &dyn flotilla_types::Reader| {
             read::query(replica, machine, rows, query).map(|answer| (applied, answer))
         };

@@ -221,7 +221,8 @@ impl<M: Machine> Reader<M> {
 }
 
 fn answer_some<M: Machine>(replica: &Replica<M>, reads: Vec<Read<M>>) {
-    let (brief, long): (Vec<_>, Vec<_>) = reads.into_iter().partition(|read| M::is_brief(&read.query));
+    let machine = replica.machine();
+    let (brief, long): (Vec<_>, Vec<_>) = reads.into_iter().partition(|read| machine.is_brief(&read.query));
     for read in brief {
         let answer = replica.read_briefly(|_, machine, rows| query(replica, machine, rows, read.query));
         // Whoever has gone needs no answer.
