@@ -28,8 +28,8 @@ const LONG_PIECE_BYTES: usize = 64 * 1024;
 const CHANGES_ENOUGH: usize = 128;
 /// The last so many are not cut up like that: short rounds would not shrink. A write makes two, of its key and of its lane.
 const CHANGES_LAST: u64 = 2048;
-/// The last so many are fetched one by one, by their numbers. They were written a moment ago, and to read rows in order an engine must first
-/// sort all such: that took as long as a commit, in the middle of the pause.
+/// The last so many are fetched one by one, by their numbers. To read rows in order an engine must first sort all that were written
+/// lately: that took as long as a commit, in the middle of the pause.
 const CHANGES_CLOSE: u64 = 1024;
 /// So many are looked at to learn how many of all still count: only the latest of each row does.
 const CHANGES_SAMPLE: u64 = 128;
@@ -80,9 +80,10 @@ impl ShardKv {
         Ok(TransferAnswer::Chunk(chunk))
     }
 
-    /// Whether the piece at `cursor` is cut from a few single rows.
+    /// Whether the piece at `cursor` is cut from a few single rows, written since the copy's last round began. Older ones may be on disk.
     pub(crate) fn is_close_behind(&self, shard: ShardId, config: ConfigNum, cursor: &TransferCursor) -> bool {
-        matches!(self.stand(shard, config), Stand::Leaving(moving) if is_close(&moving, cursor))
+        cursor.counter >= cursor.round_until
+            && matches!(self.stand(shard, config), Stand::Leaving(moving) if is_close(&moving, cursor))
     }
 }
 

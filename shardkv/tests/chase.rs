@@ -235,3 +235,20 @@ fn the_last_piece_is_cut_from_single_rows_unless_it_is_long() {
         assert!(last.last.is_some());
     }
 }
+
+#[test]
+fn changes_from_before_the_round_are_not_cut_in_the_middle_of_other_work() {
+    let (mut source, mut target) = owners(10);
+    apply(&mut source, writes(10..510, 600));
+    let mut briefs = Vec::new();
+    while !briefs.contains(&true) {
+        let (shard, config, bytes_max, cursor) =
+            (ShardId(0), ConfigNum(2), PIECE_BYTES, next_pull(&target).0);
+        let query = Query::Transfer { shard, config, cursor: Some(cursor.clone()), seal: false, bytes_max };
+        briefs.push(source.kv.is_brief(&query));
+        assert!(briefs.len() < 100, "none is brief");
+        let TransferAnswer::Chunk(chunk) = ask(&source, cursor, false, bytes_max) else { panic!("no piece") };
+        assert_eq!(chunk.rows.is_empty(), briefs.contains(&true), "piece {}", briefs.len());
+        apply(&mut target, [Kind::InsertShards(chunk)]);
+    }
+}

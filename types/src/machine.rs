@@ -90,7 +90,7 @@ pub trait Machine: Clone + Send + Sync + 'static {
     fn query(&self, rows: &dyn Reader, query: Self::Query) -> Result<Self::Answer, EngineError>;
 
     /// Whether a query is answered from the machine and a few single rows: then nothing is applied while it is answered, and no
-    /// snapshot of the rows is taken for it. A later machine may be the one to answer; only speed depends on being right.
+    /// snapshot of the rows is taken for it.
     fn is_brief(&self, query: &Self::Query) -> bool {
         let _ = query;
         false

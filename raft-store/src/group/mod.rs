@@ -175,14 +175,17 @@ impl<M: Machine> Group<M> {
     /// answers must be equal too.
     pub fn read_local_at(&self, query: M::Query) -> Result<(u64, M::Answer), ReadError> {
         let replica = &self.inner.replica;
-        let (is_brief, is_survey) = (replica.machine().is_brief(&query), M::is_survey(&query));
+        let query = match read::briefly(replica, query) {
+            Ok((applied, answer)) => return Ok((applied, answer?)),
+            Err(query) => query,
+        };
+        let is_survey = M::is_survey(&query);
         let answer = |applied, machine: &M, rows: &dyn flotilla_types::Reader| {
             read::query(replica, machine, rows, query).map(|answer| (applied, answer))
         };
-        match (is_brief, is_survey) {
-            (true, _) => replica.read_briefly(answer),
-            (_, true) => blocking(|| replica.read_at(true, answer)),
-            _ => replica.read_at(false, answer),
+        match is_survey {
+            true => blocking(|| replica.read_at(true, answer)),
+            false => replica.read_at(false, answer),
         }
     }
 

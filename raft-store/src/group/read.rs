@@ -221,12 +221,13 @@ impl<M: Machine> Reader<M> {
 }
 
 fn answer_some<M: Machine>(replica: &Replica<M>, reads: Vec<Read<M>>) {
-    let machine = replica.machine();
-    let (brief, long): (Vec<_>, Vec<_>) = reads.into_iter().partition(|read| machine.is_brief(&read.query));
-    for read in brief {
-        let answer = replica.read_briefly(|_, machine, rows| query(replica, machine, rows, read.query));
-        // Whoever has gone needs no answer.
-        let _ = read.reply.send(answer);
+    let mut long = Vec::new();
+    for read in reads {
+        match briefly(replica, read.query) {
+            // Whoever has gone needs no answer.
+            Ok((_, answer)) => drop(read.reply.send(answer)),
+            Err(query) => long.push(Read { query, ..read }),
+        }
     }
     if long.is_empty() {
         return;
@@ -237,6 +238,17 @@ fn answer_some<M: Machine>(replica: &Replica<M>, reads: Vec<Read<M>>) {
             let _ = read.reply.send(answer);
         }
     });
+}
+
+/// Answers a brief query, with the index of the last entry applied; gives any other back. The machine that says which it is also answers.
+pub(crate) fn briefly<M: Machine>(
+    replica: &Replica<M>,
+    asked: M::Query,
+) -> Result<(u64, Reply<M>), M::Query> {
+    replica.read_briefly(|applied, machine, rows| match machine.is_brief(&asked) {
+        true => Ok((applied, query(replica, machine, rows, asked))),
+        false => Err(asked),
+    })
 }
 
 /// Runs one query. A panic in it is the query's failure, not the replica's; rows that cannot be read are the replica's.
