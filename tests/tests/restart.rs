@@ -2,12 +2,14 @@
 //! over before it goes. (How long clients wait is measured by `flotilla bench restart`: on a machine that runs tests it says little.)
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use flotilla_client::Client;
-use flotilla_tests::cluster::{Cluster, key_of, shards_of};
+use flotilla_proto::kv_v1::{Code, CommandRequest};
+use flotilla_tests::cluster::{Cluster, eventually, key_of, shards_of};
 use flotilla_tests::load::Appenders;
+use flotilla_tests::raw;
 use tokio::task::JoinSet;
 
 const ALL: &[u64] = &[1, 2, 3];
@@ -67,6 +69,55 @@ async fn f20_a_rolling_restart_loses_nothing_and_hands_over() {
         assert!(failed.is_empty(), "{failed:?}");
     }
     appenders.stop_and_judge(&client).await;
+    cluster.wait_settled(&client).await;
+    cluster.finish().await;
+}
+
+/// Callers without the library's retries: no write takes effect whose call was merely cut off.
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_in_flight_are_answered_before_a_node_stops() {
+    const CALLERS: u64 = 32;
+    let cluster = Cluster::builder().shards(4).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, ALL)]).await;
+    let leader = cluster.wait_leader(1).await;
+    let placed = cluster.flotilla(&["ctl", "transfer-leader", "1", &leader.to_string()]).await;
+    placed.expect(0, &[]);
+    let (all, mut callers) = (Arc::<AtomicU64>::default(), JoinSet::new());
+    for caller in 1..=CALLERS {
+        let (mut kv, all, key) = (cluster.kv(leader), all.clone(), format!("caller-{caller}"));
+        callers.spawn(async move {
+            let (mut done, mut is_unknown) = (0, false);
+            loop {
+                let append = raw::append(raw::write_id(caller, done + 1), &key, "x");
+                let Ok(answer) = kv.command(CommandRequest { gid: 1, ..append }).await else {
+                    return (key, done, is_unknown);
+                };
+                match answer.into_inner().reply.expect("a reply").code() {
+                    Code::Ok => {
+                        (done, is_unknown) = (done + 1, false);
+                        all.fetch_add(1, Ordering::Relaxed);
+                    }
+                    code => is_unknown |= code == Code::Timeout,
+                }
+            }
+        });
+    }
+    eventually("the callers write", Duration::from_secs(30), async || match all.load(Ordering::Relaxed) {
+        done if done < 20 * CALLERS => Err(format!("{done} writes")),
+        _ => Ok(()),
+    })
+    .await;
+    cluster.stop(&[leader]).await;
+    for (key, done, is_unknown) in callers.join_all().await {
+        let stored =
+            client.get(key.clone()).await.expect("a read").map_or(0, |found| found.value.len() as u64);
+        assert!(
+            stored == done || is_unknown && stored == done + 1,
+            "{key}: {stored} stored, {done} answered"
+        );
+    }
+    cluster.restart(&[leader]);
     cluster.wait_settled(&client).await;
     cluster.finish().await;
 }
