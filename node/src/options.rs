@@ -62,8 +62,8 @@ pub struct Settings {
     pub moves_max: usize,
     /// How fast this node sends snapshots to other replicas, all together; 0: as fast as it can.
     pub snapshot_bytes_per_second: u64,
-    /// After so long a silence, at least 8000, a node is given up, and its replicas are placed elsewhere; 0: never. Of the node that
-    /// leads the controller it counts, where the cluster's settings say nothing.
+    /// After so long a silence, at least 8000, a node is given up, and its replicas are placed elsewhere; so is a replica that has been
+    /// stopped for as long. 0: never. Of the node that leads the controller it counts, where the cluster's settings say nothing.
     pub node_lost_after_ms: u64,
     /// How many groups may be changing their replicas by themselves at a time; likewise.
     pub replica_changes_max: u64,

@@ -1,5 +1,5 @@
-//! Where replicas go: away from drained and lost nodes, out of shared zones, onto the nodes that host least; and, when all is well, from
-//! nodes that host many to those that host few.
+//! Where replicas go: away from drained and lost nodes and from where they have stopped, out of shared zones, onto the nodes that host
+//! least; and, when all is well, from nodes that host many to those that host few.
 //!
 //! The controller's leader asks this now and then and proposes what it says; the state decides again when that is applied. So what
 //! is decided here needs no memory: a new leader of the controller, with nothing but the directory, goes on where the last one was.
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use crate::api::command::ChangeReplicas;
 use crate::api::{Cause, Directory, GroupRecord, GroupState, NodeRecord, Replica};
 
-/// How a node is.
+/// How a node is, or one of its replicas; the worse, the greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Health {
     /// It was heard lately.
@@ -24,6 +24,9 @@ pub enum Health {
     /// It has been silent for too long.
     Lost,
 }
+
+/// Replicas that have stopped on nodes that are heard, by gid and node. They count as silent: away at first, then lost.
+pub type Stopped = BTreeMap<(u64, u64), Health>;
 
 /// What should change now.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -38,15 +41,16 @@ pub struct Plan {
 
 /// What to change, if at most `changes_max` groups may be changing at a time.
 ///
-/// `hold` says why a replica that could leave its node stays for now. Such a change takes no room. It is not asked about lost replicas, nor
+/// `hold` says why a replica that could leave its node stays for now. Such a change takes no room. It is not asked about lost nodes, nor
 /// about changes that have begun.
 pub fn plan(
     directory: &Directory,
     health: &BTreeMap<u64, Health>,
+    stopped: &Stopped,
     changes_max: usize,
     hold: impl Fn(&ChangeReplicas) -> Option<String>,
 ) -> Plan {
-    let view = View { directory, health };
+    let view = View { directory, health, stopped };
     let mut plan = Plan::default();
     if let Some(obstacle) = view.blindness() {
         plan.obstacles.extend(view.is_anything_to_do().then_some(obstacle));
@@ -55,31 +59,29 @@ pub fn plan(
     let mut hosted = view.hosted();
     plan.changes.extend(view.groups().filter_map(|group| view.redirect(group, &hosted)));
     let changing = view.groups().filter(|group| group.change.is_some());
-    let is_alive = |node| view.health(node) == Health::Alive;
-    let (mut running, stuck): (Vec<_>, Vec<_>) =
-        changing.partition(|group| can_end(directory, group, is_alive));
+    let (mut running, stuck): (Vec<_>, Vec<_>) = changing
+        .partition(|group| can_end(directory, group, |node| view.health_in(group, node) == Health::Alive));
     if changes_max > 0 {
         let waiting = view.unblock(&running, &hosted, &mut plan);
         running.retain(|group| !waiting.contains(&group.gid));
     }
     plan.obstacles.extend(view.same_addresses());
     plan.obstacles.extend(stuck.iter().map(|GroupRecord { gid, .. }| {
-        format!("group {gid} has no majority: its members cannot change; bring back its nodes and disks")
+        format!("group {gid} has no majority: its members cannot change; bring back what flotilla status misses of it")
     }));
     if changes_max == 0 && view.is_anything_to_do() {
-        let off = "replica-changes-max is 0: no replica leaves a lost or drained node; raise it with flotilla ctl settings";
+        let off = "replica-changes-max is 0: no replica that is lost, or on a drained node, is replaced; raise it with flotilla ctl settings";
         plan.obstacles.push(off.to_owned());
     }
     let mut room = changes_max.saturating_sub(running.len());
     let mut groups: Vec<_> = view.groups().filter(|group| group.change.is_none()).collect();
     // Lost replicas first: one that is drained still counts for its group.
-    let has_lost =
-        |group: &GroupRecord| group.replicas.iter().any(|replica| view.health(replica.node) == Health::Lost);
-    groups.sort_by_key(|group| (!has_lost(group), view.slack(group), group.gid));
+    groups.sort_by_key(|group| (view.lost(group).next().is_none(), view.slack(group), group.gid));
     let mut waiting = None;
     for group in groups {
         let change = view.change(group, &hosted).and_then(|change| {
-            let held = change.as_ref().filter(|change| change.cause() != Cause::Lost).and_then(&hold);
+            let held =
+                change.as_ref().filter(|change| view.health(change.remove) != Health::Lost).and_then(&hold);
             held.map_or(Ok(change), Err)
         });
         match change {
@@ -101,14 +103,15 @@ pub fn plan(
 /// node leads a group: followers go first, as nobody notices.
 ///
 /// Each such move lowers the sum of the squares of what the nodes host, and none puts a replica where it shares its zone with more than
-/// before, so that nothing calls it back: it ends. While a node that hosts something is silent or drained, nothing moves for this. The
-/// controller stays on the nodes that people know it by.
+/// before, so that nothing calls it back: it ends. While a node that hosts something is silent or drained, nothing moves for this, and
+/// nothing of a group with a stopped replica. The controller stays on the nodes that people know it by.
 pub fn balance(
     directory: &Directory,
     health: &BTreeMap<u64, Health>,
+    stopped: &Stopped,
     leads: impl Fn(&GroupRecord, u64) -> bool,
 ) -> Option<ChangeReplicas> {
-    let view = View { directory, health };
+    let view = View { directory, health, stopped };
     let hosted = view.hosted();
     let load = |node: u64| hosted.get(&node).copied().unwrap_or(0);
     let is_well = |node: u64| view.health(node) == Health::Alive && !view.is_drained(node);
@@ -122,6 +125,7 @@ pub fn balance(
                 && group.state() == GroupState::Live
                 && group.change.is_none()
                 && !group.is_on(to.node)
+                && group.replicas.iter().all(|one| view.health_in(group, one.node) == Health::Alive)
         };
         let replicas =
             view.groups().filter(free).flat_map(|group| group.replicas.iter().map(move |one| (group, one)));
@@ -146,7 +150,7 @@ pub fn can_end(directory: &Directory, group: &GroupRecord, is_alive: impl Fn(u64
 }
 
 /// Whether the disk of a replica is still its node's.
-fn has_disk(directory: &Directory, replica: &Replica) -> bool {
+pub fn has_disk(directory: &Directory, replica: &Replica) -> bool {
     directory.node(replica.node).is_some_and(|record| record.disk == replica.disk)
 }
 
@@ -165,6 +169,7 @@ fn waits(change: &ChangeReplicas, running: &[&GroupRecord]) -> String {
 struct View<'a> {
     directory: &'a Directory,
     health: &'a BTreeMap<u64, Health>,
+    stopped: &'a Stopped,
 }
 
 impl View<'_> {
@@ -175,6 +180,16 @@ impl View<'_> {
 
     fn health(&self, node: u64) -> Health {
         self.health.get(&node).copied().unwrap_or(Health::Away)
+    }
+
+    /// How the group's replica on a node is.
+    fn health_in(&self, group: &GroupRecord, node: u64) -> Health {
+        let own = self.stopped.get(&(group.gid, node)).copied();
+        self.health(node).max(own.unwrap_or(Health::Alive))
+    }
+
+    fn lost<'g>(&self, group: &'g GroupRecord) -> impl Iterator<Item = &'g Replica> {
+        group.replicas.iter().filter(move |replica| self.health_in(group, replica.node) == Health::Lost)
     }
 
     fn is_drained(&self, node: u64) -> bool {
@@ -205,8 +220,8 @@ impl View<'_> {
         })
     }
 
-    fn must_go(&self, node: u64) -> Option<Cause> {
-        match self.health(node) {
+    fn must_go(&self, group: &GroupRecord, node: u64) -> Option<Cause> {
+        match self.health_in(group, node) {
             Health::Lost => Some(Cause::Lost),
             _ if self.is_drained(node) => Some(Cause::Drain),
             _ => None,
@@ -214,12 +229,14 @@ impl View<'_> {
     }
 
     fn is_anything_to_do(&self) -> bool {
-        self.groups().flat_map(|group| &group.replicas).any(|replica| self.must_go(replica.node).is_some())
+        self.groups()
+            .any(|group| group.replicas.iter().any(|replica| self.must_go(group, replica.node).is_some()))
     }
 
     /// How many replicas more may fail.
     fn slack(&self, group: &GroupRecord) -> isize {
-        let alive = group.replicas.iter().filter(|replica| self.health(replica.node) == Health::Alive);
+        let alive =
+            group.replicas.iter().filter(|replica| self.health_in(group, replica.node) == Health::Alive);
         alive.count().cast_signed() - (group.replicas.len() / 2 + 1).cast_signed()
     }
 
@@ -238,16 +255,20 @@ impl View<'_> {
     /// replica whose disk is gone.
     fn redirect(&self, group: &GroupRecord, hosted: &BTreeMap<u64, usize>) -> Option<ChangeReplicas> {
         let joins = group.change.as_ref()?.joins;
-        let cause = if joins == 0 { None } else { self.must_go(joins) }?;
+        let cause = if joins == 0 { None } else { self.must_go(group, joins) }?;
         let back = wish(group, 0, joins, Cause::Undo);
         let going = group.going();
-        let fine =
-            |replica: &Replica| has_disk(self.directory, replica) && self.must_go(replica.node).is_none();
+        let fine = |replica: &Replica| {
+            has_disk(self.directory, replica) && self.must_go(group, replica.node).is_none()
+        };
         if !going.is_empty() && going.iter().all(fine) {
             return Some(back);
         }
         let elsewhere = self.replace(group, joins, cause, hosted);
-        let may_go_back = going.is_empty() || going.iter().any(|replica| has_disk(self.directory, replica));
+        // A node that lives would be chosen again at once, though its new replica has stopped.
+        let is_gone = self.health(joins) == Health::Lost;
+        let may_go_back =
+            going.is_empty() || is_gone && going.iter().any(|replica| has_disk(self.directory, replica));
         elsewhere.or_else(|| (cause == Cause::Lost && may_go_back).then_some(back))
     }
 
@@ -262,7 +283,7 @@ impl View<'_> {
                 plan.changes.push(change);
             } else {
                 plan.obstacles.push(format!(
-                    "the change of group {gid} cannot end without node {lost}: bring it back, or start another node"
+                    "the change of group {gid} cannot end without node {lost}: bring it and its replica back, or start another node"
                 ));
                 waiting.push(gid);
             }
@@ -273,8 +294,9 @@ impl View<'_> {
     /// A lost node without which the group's change never ends: its replica has yet to get a vote, or the others would be no majority.
     fn awaited(&self, group: &GroupRecord) -> Option<u64> {
         let first_new = group.change.as_ref()?.first_new;
-        let mut lost = group.replicas.iter().filter(|replica| self.health(replica.node) == Health::Lost);
-        lost.find(|replica| replica.member >= first_new || self.slack(group) < 0).map(|replica| replica.node)
+        self.lost(group)
+            .find(|replica| replica.member >= first_new || self.slack(group) < 0)
+            .map(|replica| replica.node)
     }
 
     /// The group's replica on a node goes to the best other one, if there is any.
@@ -298,7 +320,7 @@ impl View<'_> {
         let urgent = |cause: Cause| {
             let mut replicas = group.replicas.iter();
             replicas
-                .find(|replica| self.must_go(replica.node) == Some(cause))
+                .find(|replica| self.must_go(group, replica.node) == Some(cause))
                 .map(|replica| (replica.node, cause))
         };
         let Some((node, cause)) = urgent(Cause::Lost).or_else(|| urgent(Cause::Drain)) else {
@@ -307,7 +329,7 @@ impl View<'_> {
         let gid = group.gid;
         if self.slack(group) < 0 {
             return Err(format!(
-                "group {gid} has no majority: its replica on node {node} cannot be replaced; bring its nodes back"
+                "group {gid} has no majority: its replica on node {node} cannot be replaced; bring back what flotilla status misses of it"
             ));
         }
         let nobody = || {
@@ -333,7 +355,7 @@ impl View<'_> {
             self.directory.node(replica.node).is_some_and(|record| self.sharing(&others, record) > 0)
         });
         let leaves = clashes.max_by_key(|replica| (load(replica.node), replica.node))?;
-        let healthy = self.slack(group) >= 0 && self.health(leaves.node) == Health::Alive;
+        let healthy = self.slack(group) >= 0 && self.health_in(group, leaves.node) == Health::Alive;
         let free = self.candidates(group).filter(|record| self.sharing(&group.replicas, record) == 0);
         let found = free.min_by_key(|record| (load(record.node), record.node)).filter(|_| healthy)?;
         Some(wish(group, found.node, leaves.node, Cause::Zone))

@@ -5,12 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_shardctrler::api::command::ChangeReplicas;
 use flotilla_shardctrler::api::{Cause, Change, Directory, GroupRecord, NodeRecord, Replica};
 use flotilla_shardctrler::leadership::{self, Led};
-use flotilla_shardctrler::placement::{self, Health, Plan, balance};
+use flotilla_shardctrler::placement::{self, Health, Plan, Stopped};
 use proptest::prelude::*;
 
-/// Nothing is held.
+/// Nothing is held, and no replica has stopped.
 fn plan(directory: &Directory, health: &BTreeMap<u64, Health>, changes_max: usize) -> Plan {
-    placement::plan(directory, health, changes_max, |_| None)
+    placement::plan(directory, health, &Stopped::new(), changes_max, |_| None)
+}
+
+/// No replica has stopped.
+fn balance(
+    directory: &Directory,
+    health: &BTreeMap<u64, Health>,
+    leads: impl Fn(&GroupRecord, u64) -> bool,
+) -> Option<ChangeReplicas> {
+    placement::balance(directory, health, &Stopped::new(), leads)
 }
 
 /// A cluster: zones of its nodes (0: none), which are drained, and the nodes of each group.
@@ -420,10 +429,52 @@ fn a_replica_that_is_held_takes_no_room_and_a_lost_one_is_not_held() {
     let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
     let hold = |change: &ChangeReplicas| (change.gid == 1).then(|| "held".to_owned());
     let gids = |plan: &Plan| plan.changes.iter().map(|change| change.gid).collect::<Vec<_>>();
-    let drained = placement::plan(&directory, &health, 1, hold);
+    let drained = placement::plan(&directory, &health, &Stopped::new(), 1, hold);
     assert_eq!((gids(&drained), drained.obstacles), (vec![2], vec!["held".to_owned()]));
     health.insert(1, Health::Lost);
-    assert_eq!(gids(&placement::plan(&directory, &health, 1, hold)), [1]);
+    assert_eq!(gids(&placement::plan(&directory, &health, &Stopped::new(), 1, hold)), [1]);
+}
+
+#[test]
+fn a_stopped_replica_is_missed_by_its_own_group_only() {
+    let group = |gid| GroupRecord {
+        gid,
+        replicas: [1, 2, 3].map(on).into(),
+        initialised: true,
+        ..GroupRecord::default()
+    };
+    let (nodes, groups) = ((1..=4).map(node).collect(), vec![group(1), group(2)]);
+    let mut directory = Directory { nodes, groups, member_next: 10, ..Directory::default() };
+    let health = (1..=4).map(|node| (node, Health::Alive)).collect();
+    let next = |directory: &Directory, stopped: &[(u64, Health)]| {
+        let stopped = stopped.iter().map(|(node, health)| ((2, *node), *health)).collect();
+        placement::plan(directory, &health, &stopped, 2, |_| None)
+    };
+    let changes = |plan: &Plan| -> Vec<_> {
+        plan.changes.iter().map(|one| (one.gid, one.add, one.remove, one.cause())).collect()
+    };
+    assert_eq!(changes(&next(&directory, &[(3, Health::Away)])), [], "it may run again");
+    let two = next(&directory, &[(3, Health::Lost), (1, Health::Away)]);
+    assert!(two.changes.is_empty() && two.obstacles[0].contains("group 2 has no majority"), "{two:?}");
+    let lost = next(&directory, &[(3, Health::Lost)]);
+    assert_eq!(changes(&lost), [(2, 4, 3, Cause::Lost)]);
+    let stopped = Stopped::from([((2, 3), Health::Lost)]);
+    let held = placement::plan(&directory, &health, &stopped, 2, |_| Some("held".to_owned()));
+    assert_eq!((changes(&held), held.obstacles), (vec![], vec!["held".to_owned()]), "its files can be read");
+    for (stopped, moved) in [(1, 2), (2, 1)] {
+        let stopped = Stopped::from([((stopped, 3), Health::Away)]);
+        let even = placement::balance(&directory, &health, &stopped, |_, _| false);
+        assert_eq!(even.map(|change| change.gid), Some(moved));
+    }
+
+    carry_out(&mut directory, &lost.changes[0]);
+    let both = next(&directory, &[(3, Health::Lost), (4, Health::Lost)]);
+    assert_eq!((changes(&both), both.room), (vec![], 2), "taken back, it would begin again");
+    assert!(both.obstacles[0].contains("group 2 cannot end without node 4"), "{both:?}");
+    let stuck = next(&directory, &[(3, Health::Lost), (1, Health::Away)]);
+    assert_eq!(stuck.room, 2, "a change that cannot end takes no room: {stuck:?}");
+    let successor = next(&directory, &[(4, Health::Lost)]);
+    assert_eq!(changes(&successor), [(2, 0, 4, Cause::Undo)], "the new one stopped, the old one runs");
 }
 
 #[test]

@@ -50,8 +50,8 @@ pub struct SettingFlags {
     /// How fast this node sends snapshots to other replicas, all together; 0: as fast as it can
     #[arg(long, env = "FLOTILLA_SNAPSHOT_BYTES_PER_SECOND", value_name = "BYTES")]
     snapshot_bytes_per_second: Option<u64>,
-    /// After so long a silence, at least 8000 ms, a node's replicas are placed elsewhere; 0: never. This and the next three count on
-    /// the node that leads the controller, where the cluster's settings say nothing
+    /// After so long a silence, at least 8000 ms, a node's replicas are placed elsewhere, and so is a replica that has been stopped
+    /// for as long; 0: never. This and the next three count on the node that leads the controller, where the cluster's settings say nothing
     #[arg(long, env = "FLOTILLA_NODE_LOST_AFTER_MS", value_name = "MS")]
     node_lost_after_ms: Option<u64>,
     /// How many groups may be changing their replicas by themselves at a time; 0: none

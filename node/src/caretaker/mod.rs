@@ -1,5 +1,5 @@
-//! What the controller's leader does for the cluster without being asked: replicas leave lost and drained nodes, replicas and leaders
-//! spread evenly.
+//! What the controller's leader does for the cluster without being asked: replicas leave lost and drained nodes, those that have
+//! stopped are replaced, replicas and leaders spread evenly.
 //!
 //! ```text
 //!   every node --beat, once a second--> Beats (memory of the controller's leader)
@@ -14,6 +14,7 @@
 pub mod beat;
 pub mod beats;
 mod reach;
+mod stopped;
 pub mod transfer;
 
 use std::collections::BTreeMap;
@@ -28,10 +29,11 @@ use flotilla_shardctrler::api::command::{ChangeReplicas, Kind};
 use flotilla_shardctrler::api::settings::NODE_LOST_AFTER_MS_MIN;
 use flotilla_shardctrler::api::{Code, Command, GroupState};
 use flotilla_shardctrler::leadership::{self, Transfer};
-use flotilla_shardctrler::placement::{self, Health};
+use flotilla_shardctrler::placement::{self, Health, Stopped};
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
+use self::stopped::Stops;
 use crate::options::Settings;
 use crate::replicas::Local;
 
@@ -45,7 +47,7 @@ const LOST_AFTER_MIN: Duration = Duration::from_millis(NODE_LOST_AFTER_MS_MIN);
 
 /// What the cluster's settings say, or else this node's.
 pub struct Rules {
-    /// After so long a silence a node is given up; 0: never.
+    /// After so long a silence a node is given up, and so is a replica that has stopped; 0: never.
     pub node_lost_after: Duration,
     /// So many groups may be changing at a time.
     pub replica_changes_max: usize,
@@ -84,7 +86,8 @@ pub fn health(local: &Local, directory: &Directory) -> BTreeMap<u64, Health> {
 /// Runs until the group stops.
 pub async fn keep(group: Group<ShardCtrler>, local: Arc<Local>) {
     let mut progress = group.watch();
-    let mut care = Care { group, local, term: 0, uneven_since: None, crowded_since: None };
+    let mut care =
+        Care { group, local, term: 0, uneven_since: None, crowded_since: None, stops: Stops::default() };
     while progress.wait_for(|progress| progress.role == Role::Leader).await.is_ok() {
         care.look().await;
         sleep_until(care.local.store.moment_in(LOOK_INTERVAL)).await;
@@ -100,6 +103,7 @@ struct Care {
     uneven_since: Option<Instant>,
     /// Since when some nodes have hosted too many replicas, and others too few.
     crowded_since: Option<Instant>,
+    stops: Stops,
 }
 
 impl Care {
@@ -112,6 +116,7 @@ impl Care {
         if self.term != term {
             // What was heard in an earlier term says nothing of who was silent since.
             (self.term, self.uneven_since, self.crowded_since) = (term, None, None);
+            self.stops = Stops::default();
             self.local.beats.begin();
         }
         let machine = self.group.machine();
@@ -129,13 +134,14 @@ impl Care {
         let directory = machine.directory();
         let rules = Rules::of(directory, &self.local.options.settings);
         let health = health(&self.local, directory);
+        let stopped = self.stops.look(directory, &self.local.beats, rules.node_lost_after);
         let hold = |change: &ChangeReplicas| carried_by(machine, change);
-        let mut plan = placement::plan(directory, &health, rules.replica_changes_max, hold);
+        let mut plan = placement::plan(directory, &health, &stopped, rules.replica_changes_max, hold);
         plan.obstacles.extend(unreached);
         if self.local.beats.set_obstacles(&plan.obstacles) {
             plan.obstacles.iter().for_each(|obstacle| warn!("{obstacle}"));
         }
-        let balance = self.balance(machine, &health, rules.balance_replicas_after);
+        let balance = self.balance(machine, &health, &stopped, rules.balance_replicas_after);
         let balance = balance.filter(|_| plan.changes.is_empty() && plan.room > 0);
         for change in plan.changes.into_iter().chain(balance) {
             self.propose(change).await;
@@ -147,6 +153,7 @@ impl Care {
         &mut self,
         machine: &ShardCtrler,
         health: &BTreeMap<u64, Health>,
+        stopped: &Stopped,
         after: Duration,
     ) -> Option<ChangeReplicas> {
         let leads = |group: &GroupRecord, node| self.local.beats.leader(group) == Some(node);
@@ -154,7 +161,8 @@ impl Care {
         let is_carried = machine.migrations().values().any(|record| !record.state().is_terminal())
             || machine.restoring().is_some_and(|restoring| restoring.is_open());
         let wanted = !after.is_zero() && !is_carried;
-        let Some(change) = wanted.then(|| placement::balance(machine.directory(), health, leads)).flatten()
+        let Some(change) =
+            wanted.then(|| placement::balance(machine.directory(), health, stopped, leads)).flatten()
         else {
             self.crowded_since = None;
             return None;

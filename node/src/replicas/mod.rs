@@ -279,6 +279,10 @@ impl Replicas {
 
     // The directory that this node knows may be older than a removal, after a power cut, say.
     fn is_destroyed(&self, replica: ReplicaId) -> bool {
+        // An error here would have a replica that works taken for stopped, for good.
+        if self.running.read().get(&replica.gid).is_some_and(|running| running.replica == replica) {
+            return false;
+        }
         let destroyed = self.node.store.is_destroyed(replica);
         destroyed.unwrap_or_else(|error| {
             self.problem(replica.gid, chain(&error));
@@ -347,7 +351,6 @@ impl Replicas {
             self.duties(replica, &group, Arc::new(performer), Hosted::Shards)
         };
         info!(%replica, "replica opened");
-        self.problems.send_if_modified(|problems| problems.remove(&replica.gid).is_some());
         self.running.write().insert(replica.gid, hosted);
         Ok(())
     }
@@ -359,6 +362,8 @@ impl Replicas {
     ) -> Result<Group<M>, StoreError> {
         let options: GroupOptions<M> = machines::group_options(&self.node.options.settings, replica, machine);
         let group = Group::open(options, &self.node.store, &self.node.env).await?;
+        // Before it is watched: it may stop again at once.
+        self.problems.send_if_modified(|problems| problems.remove(&replica.gid).is_some());
         self.node.raft.register(&group);
         Ok(group)
     }

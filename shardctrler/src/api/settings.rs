@@ -91,7 +91,7 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "node-lost-after-ms",
-        about: "how long a node may be silent before its replicas are placed elsewhere, at least 8000; 0: for ever",
+        about: "how long a node may be silent, or a replica stopped, before replicas are placed elsewhere, at least 8000; 0: for ever",
         range: (0, u64::MAX),
         get: |settings| settings.node_lost_after_ms,
         set: |settings, value| settings.node_lost_after_ms = value,

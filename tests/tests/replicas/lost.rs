@@ -1,5 +1,6 @@
-//! B30: a node that is gone for too long is done without.
+//! B30: a node that is gone for too long is done without, and so is a replica that has stopped.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use flotilla_tests::cluster::{Cluster, eventually};
@@ -47,6 +48,68 @@ async fn b30_a_lost_node_is_replaced_and_comes_back_empty() {
             }
         })
         .await;
+    appenders.stop_and_judge(&client).await;
+    cluster.finish().await;
+}
+
+/// Takes the rows of a group's replica away behind its node's back. Gives the replica's directory.
+async fn ruin(cluster: &Cluster, gid: u64, node: u64) -> PathBuf {
+    cluster.stop(&[node]).await;
+    let inside = |dir: &Path, prefix: &str| {
+        let mut names = std::fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry"));
+        names
+            .find(|entry| entry.file_name().to_string_lossy().starts_with(prefix))
+            .expect("it is there")
+            .path()
+    };
+    let replica = inside(&cluster.node(node).data().join("data"), &format!("g{gid}-"));
+    std::fs::remove_dir_all(inside(&replica, "db-")).expect("it can be removed");
+    cluster.restart(&[node]);
+    replica
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn b30_a_replica_that_has_stopped_on_a_living_node_is_replaced() {
+    let builder = Cluster::builder().nodes(4).shards(4).setting("node_lost_after_ms", LOST_AFTER_MS);
+    let cluster = builder.start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
+    let appenders = Appenders::start(&cluster, 3).await;
+    appenders.more(20).await;
+    let remains = ruin(&cluster, 1, 3).await;
+    wait_on(&cluster, 1, &[1, 2, 4]).await;
+    eventually("what is left of it is removed", Duration::from_secs(30), async || {
+        (!remains.exists()).then_some(()).ok_or_else(|| format!("{} is there", remains.display()))
+    })
+    .await;
+    // Now another may fail: group 1 needs its new replica for that, and group 2 its old one on node 3.
+    wait_on(&cluster, 2, &[1, 2, 3]).await;
+    cluster.kill9(&[2]);
+    appenders.more(20).await;
+    cluster.restart(&[2]);
+    appenders.stop_and_judge(&client).await;
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn b30_a_stopped_replica_with_nowhere_to_go_is_named_and_made_anew_by_hand() {
+    let cluster = Cluster::builder().shards(4).setting("node_lost_after_ms", LOST_AFTER_MS).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let appenders = Appenders::start(&cluster, 3).await;
+    appenders.more(20).await;
+    ruin(&cluster, 1, 3).await;
+    eventually("the controller says so", Duration::from_secs(60), async || {
+        let care = client.admin().care().await.map_err(|error| error.to_string())?;
+        let words = "no node can take the replica of group 1 on node 3";
+        care.obstacles.iter().any(|one| one.contains(words)).then_some(()).ok_or_else(|| format!("{care:?}"))
+    })
+    .await;
+    for command in ["remove-replica", "add-replica"] {
+        cluster.flotilla(&["ctl", command, "1", "3", "--wait"]).await.expect(0, &[]);
+    }
+    wait_on(&cluster, 1, &[1, 2, 3]).await;
+    appenders.more(20).await;
     appenders.stop_and_judge(&client).await;
     cluster.finish().await;
 }
