@@ -397,14 +397,14 @@ fn a_change_that_waits_for_a_lost_node_gets_another_or_says_so() {
     assert_eq!(next(&enough, 4, Health::Lost), Plan::default(), "nodes 1 and 4 end it");
 }
 
+/// A group on these nodes that has started and is not changing.
+fn group(gid: u64, nodes: &[u64]) -> GroupRecord {
+    let replicas = nodes.iter().copied().map(on).collect();
+    GroupRecord { gid, replicas, initialised: true, ..GroupRecord::default() }
+}
+
 #[test]
 fn a_lost_replica_goes_before_a_drained_one() {
-    let group = |gid, nodes: &[u64]| GroupRecord {
-        gid,
-        replicas: nodes.iter().copied().map(on).collect(),
-        initialised: true,
-        ..GroupRecord::default()
-    };
     let nodes = (1..=7).map(|at| NodeRecord { drained: at == 1, ..node(at) }).collect();
     let directory = Directory {
         nodes,
@@ -418,14 +418,9 @@ fn a_lost_replica_goes_before_a_drained_one() {
 
 #[test]
 fn a_replica_that_is_held_takes_no_room_and_a_lost_one_is_not_held() {
-    let group = |gid| GroupRecord {
-        gid,
-        replicas: [1, 2, 3].map(on).into(),
-        initialised: true,
-        ..GroupRecord::default()
-    };
     let nodes = (1..=4).map(|at| NodeRecord { drained: at == 1, ..node(at) }).collect();
-    let directory = Directory { nodes, groups: vec![group(1), group(2)], ..Directory::default() };
+    let directory =
+        Directory { nodes, groups: vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])], ..Directory::default() };
     let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
     let hold = |change: &ChangeReplicas| (change.gid == 1).then(|| "held".to_owned());
     let gids = |plan: &Plan| plan.changes.iter().map(|change| change.gid).collect::<Vec<_>>();
@@ -437,13 +432,7 @@ fn a_replica_that_is_held_takes_no_room_and_a_lost_one_is_not_held() {
 
 #[test]
 fn a_stopped_replica_is_missed_by_its_own_group_only() {
-    let group = |gid| GroupRecord {
-        gid,
-        replicas: [1, 2, 3].map(on).into(),
-        initialised: true,
-        ..GroupRecord::default()
-    };
-    let (nodes, groups) = ((1..=4).map(node).collect(), vec![group(1), group(2)]);
+    let (nodes, groups) = ((1..=4).map(node).collect(), vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])]);
     let mut directory = Directory { nodes, groups, member_next: 10, ..Directory::default() };
     let health = (1..=4).map(|node| (node, Health::Alive)).collect();
     let next = |directory: &Directory, stopped: &[(u64, Health)]| {

@@ -1,6 +1,6 @@
 //! B30: a node that is gone for too long is done without, and so is a replica that has stopped.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use flotilla_tests::cluster::{Cluster, eventually};
@@ -8,6 +8,7 @@ use flotilla_tests::load::Appenders;
 use flotilla_tests::proxy::Weather;
 
 use crate::by_hand::{fill_and_purge, wait_on};
+use crate::refused::spoil_rows;
 
 /// The shortest silence that may be set.
 const LOST_AFTER_MS: u64 = 8000;
@@ -52,18 +53,14 @@ async fn b30_a_lost_node_is_replaced_and_comes_back_empty() {
     cluster.finish().await;
 }
 
-/// Takes the rows of a group's replica away behind its node's back. Gives the replica's directory.
+/// Spoils the rows of one group's replica behind its node's back. Gives the replica's directory.
 async fn ruin(cluster: &Cluster, gid: u64, node: u64) -> PathBuf {
     cluster.stop(&[node]).await;
-    let inside = |dir: &Path, prefix: &str| {
-        let mut names = std::fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry"));
-        names
-            .find(|entry| entry.file_name().to_string_lossy().starts_with(prefix))
-            .expect("it is there")
-            .path()
-    };
-    let replica = inside(&cluster.node(node).data().join("data"), &format!("g{gid}-"));
-    std::fs::remove_dir_all(inside(&replica, "db-")).expect("it can be removed");
+    let all = std::fs::read_dir(cluster.node(node).data().join("data")).expect("a directory");
+    let own =
+        all.flatten().find(|entry| entry.file_name().to_string_lossy().starts_with(&format!("g{gid}-")));
+    let replica = own.expect("the node hosts it").path();
+    spoil_rows(&replica);
     cluster.restart(&[node]);
     replica
 }

@@ -162,7 +162,7 @@ async fn b28_no_shard_goes_to_a_group_whose_replicas_have_stopped() {
 }
 
 /// No database below this directory can be opened any more.
-fn spoil_rows(dir: &Path) {
+pub fn spoil_rows(dir: &Path) {
     for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
         if entry.path().is_dir() {
             spoil_rows(&entry.path());
