@@ -66,6 +66,12 @@ pub trait Performer<M: Machine>: Send + Sync + 'static {
         None
     }
 
+    /// Whether clients come first when this work is recorded: see [`Group::propose_rows_gently`].
+    fn gives_way(&self, action: &M::Action) -> bool {
+        let _ = action;
+        false
+    }
+
     /// Whether the state may call for the very same work again after it was done, without anything being wrong.
     fn comes_again(&self, action: &M::Action) -> bool {
         let _ = action;
@@ -223,9 +229,11 @@ async fn carry_out<M: Machine>(
         let performed = performer.perform(step.clone()).await;
         next = performed.as_ref().ok().and_then(|outcome| performer.next(&step, outcome));
         let (action, is_ahead) = (step.clone(), !recording.is_empty());
+        // What follows at once must not overtake it.
+        let gently = next.is_none() && performer.gives_way(&step);
         let mut recorded: BoxFuture<'_, Carried<M>> = Box::pin(async move {
             let result = match performed {
-                Ok(outcome) => record(group, performer, &action, outcome, env).await,
+                Ok(outcome) => record(group, performer, &action, outcome, gently, env).await,
                 Err(failure) => Err(failure),
             };
             if is_ahead && result.is_ok() {
@@ -262,6 +270,7 @@ async fn record<M: Machine>(
     performer: &dyn Performer<M>,
     action: &M::Action,
     outcome: M::Outcome,
+    gently: bool,
     env: &Environment,
 ) -> Result<(), Failure> {
     let mark = performer.mark(action, &outcome);
@@ -271,7 +280,9 @@ async fn record<M: Machine>(
         sleep(Duration::from_millis(env.random.below(SLOW_PROPOSAL_MS))).await;
     }
     let again = env.faults.fires(site::DOUBLE_PROPOSAL).then(|| command.clone());
-    let mut proposal = pin!(group.propose_rows(command));
+    let mut proposal = pin!(async {
+        if gently { group.propose_rows_gently(command).await } else { group.propose_rows(command).await }
+    });
     let recorded = match proposal.as_mut().now_or_never() {
         Some(recorded) => recorded,
         // It has its place in the queue.

@@ -34,6 +34,8 @@ pub mod site {
         TINY_TRANSFER_CHUNK = "tiny_transfer_chunk";
         /// A move takes no notice of clients: the next piece of the base copy follows while the last one is being recorded.
         HASTY_MOVE = "hasty_move";
+        /// A follower lets go of a table that came ahead before its entry is there.
+        FORGOTTEN_TABLE = "forgotten_table";
         /// A log entry takes one proposal only.
         TINY_ENTRY = "tiny_entry";
         /// A read of the log for a follower returns one entry.
@@ -88,6 +90,8 @@ pub mod mark {
         SNAPSHOT_INSTALLED = "snapshot_installed";
         /// A replica applied an entry whose rows came as a table.
         TABLE_TAKEN = "table_taken";
+        /// A follower had the table of an entry before that came.
+        TABLE_CAME_AHEAD = "table_came_ahead";
         /// The log was purged.
         LOG_PURGED = "log_purged";
         /// The voters of a group were changed.

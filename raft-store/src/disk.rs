@@ -14,7 +14,7 @@ use crate::data::rocks::RocksData;
 use crate::files::{Files, SystemFiles};
 use crate::log::engine::LogEngine;
 use crate::log::rocks::RocksLog;
-use crate::log::tables::TablesPlace;
+use crate::log::tables::{TablesPlace, Way};
 
 /// Everything that a node keeps.
 pub trait Disk: Send + Sync + 'static {
@@ -30,6 +30,11 @@ pub trait Disk: Send + Sync + 'static {
     /// A table is about to be appended to the log: gives the same, and may have written it meanwhile, so that the log's writer need not.
     fn stage_table(&self, table: Bytes) -> Bytes {
         table
+    }
+
+    /// The same, but slower, so that the log's own writes hardly wait for it.
+    fn stage_table_gently(&self, table: Bytes) -> Bytes {
+        self.stage_table(table)
     }
 
     /// The small files beside the databases (identity, mark, `CURRENT`), and the files that databases are made of when
@@ -92,6 +97,10 @@ impl Disk for RocksDisk {
     }
 
     fn stage_table(&self, table: Bytes) -> Bytes {
-        self.tables.stage(table)
+        self.tables.stage(table, Way::Cached)
+    }
+
+    fn stage_table_gently(&self, table: Bytes) -> Bytes {
+        self.tables.stage(table, Way::Gentle)
     }
 }

@@ -23,6 +23,7 @@
 //!
 //! Absent on purpose: leases (a read always asks a majority), snapshots in memory, a WAL of our own.
 
+mod background;
 mod blocking;
 mod convert;
 mod data;

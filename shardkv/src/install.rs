@@ -5,18 +5,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_types::planted::{self, Bug};
-use flotilla_types::{ConfigNum, EngineError, GroupId, ShardId, Txn, shard_of_key};
+use flotilla_types::{ConfigNum, EngineError, GroupId, Reader, ShardId, Txn, shard_of_key};
 
 use crate::api::{Chunk, Code, Last, Reply, Row, RowKind, TransferCursor, TransferPhase};
 use crate::bulk::NewRow;
 use crate::check::check_key;
 use crate::kv::{ShardKv, done};
-use crate::rows::RowKey;
+use crate::rows::{Home, RowKey, Table};
 use crate::session::decode_session;
 use crate::shard_txn::{Lane, ShardTxn};
 use crate::state::{Phase, Pulling, Serving};
 use crate::transfer::size;
 use crate::values::{DataRow, SessionRow};
+
+/// To look for so many rows on a disk takes longer than a commit.
+const HEAVY_ROWS: usize = 32;
 
 /// A row of a chunk that has been checked.
 enum Piece {
@@ -49,8 +52,7 @@ impl ShardKv {
             Some(bulk) => txn.take_bulk(bulk)?,
             None => pieces.into_iter().try_for_each(|piece| txn.install(piece))?,
         }
-        let is_in_rows = |cursor: &TransferCursor| cursor.phase() == TransferPhase::Rows;
-        if chunk.cursor.as_ref().is_some_and(is_in_rows) && !chunk.next.as_ref().is_some_and(is_in_rows) {
+        if ends_rows(&chunk) {
             txn.end_bulk()?;
         }
         let mut state = txn.state;
@@ -70,6 +72,19 @@ impl ShardKv {
         self.owe(rows, config, shard, from);
         self.advance(rows, shard, config);
         Ok(done())
+    }
+
+    // Reads what installing a chunk will read.
+    pub(crate) fn prefetch_chunk(&self, rows: &dyn Reader, chunk: &Chunk) -> Result<(), EngineError> {
+        let home = Home { shard: ShardId(chunk.shard), acquired: ConfigNum(chunk.config) };
+        if ends_rows(chunk) {
+            rows.look(&home.key(Table::Data, &[]), &mut |_| {})?;
+        }
+        check(chunk, self.options.shards).unwrap_or_default().iter().try_for_each(|piece| match piece {
+            Piece::Fresh(..) => Ok(()),
+            Piece::Data(key, _) => rows.look(&home.key(Table::Data, &[key]), &mut |_| {}),
+            Piece::Session(lane, _) => rows.look(&home.session_key(lane.client, lane.lane), &mut |_| {}),
+        })
     }
 
     // The move this chunk continues, if the shard stands exactly there.
@@ -94,6 +109,19 @@ impl ShardKv {
         rows.put(RowKey::Debt { config, shard }.encode(), from.get().to_be_bytes().to_vec());
         Arc::make_mut(&mut self.debts).insert((config, shard), from);
     }
+}
+
+fn is_in_rows(cursor: Option<&TransferCursor>) -> bool {
+    cursor.is_some_and(|cursor| cursor.phase() == TransferPhase::Rows)
+}
+
+fn ends_rows(chunk: &Chunk) -> bool {
+    is_in_rows(chunk.cursor.as_ref()) && !is_in_rows(chunk.next.as_ref())
+}
+
+/// Whether installing a chunk looks for many rows that it replaces, or waits for the tables that came before it.
+pub(crate) fn is_heavy(chunk: &Chunk) -> bool {
+    ends_rows(chunk) || !is_in_rows(chunk.next.as_ref()) && chunk.rows.len() >= HEAVY_ROWS
 }
 
 // Pulling -> Serving (Gcing, by the debt). Counter, time and floor only grow, so that no version comes twice, nothing

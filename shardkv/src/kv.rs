@@ -203,6 +203,17 @@ impl Machine for ShardKv {
         Self::is_bulk(command)
     }
 
+    fn is_heavy(command: &Command) -> bool {
+        matches!(&command.kind, Some(Kind::InsertShards(chunk)) if crate::install::is_heavy(chunk))
+    }
+
+    fn prefetch(&self, rows: &dyn Reader, command: &Command) -> Result<(), EngineError> {
+        match &command.kind {
+            Some(Kind::InsertShards(chunk)) => self.prefetch_chunk(rows, chunk),
+            _ => Ok(()),
+        }
+    }
+
     fn query(&self, rows: &dyn Reader, query: Query) -> Result<Answer, EngineError> {
         match query {
             Query::Get { shard, key, now_ms } => self.get(rows, shard, &key, now_ms),

@@ -26,6 +26,10 @@ const LONG_PIECE_BYTES: usize = 64 * 1024;
 /// So many changes make a piece while the copy outruns the writers. To install one the new owner reads the row that it replaces, often from
 /// disk, and all its shards wait meanwhile.
 const CHANGES_ENOUGH: usize = 128;
+/// A piece may end only if its round has then sent so many for each hundred that have gathered for the next: rounds must still about halve.
+const ENDS_PERCENT: u64 = 175;
+/// A rest needs more. What has gathered is an estimate: a copy that rested until it was just ahead would often be thousands behind.
+const RESTS_PERCENT: u64 = 225;
 /// The last so many are not cut up like that: short rounds would not shrink. A write makes two, of its key and of its lane.
 const CHANGES_LAST: u64 = 2048;
 /// The last so many are fetched one by one, by their numbers. To read rows in order an engine must first sort all that were written
@@ -205,12 +209,17 @@ impl<'r> Cutter<'r> {
             let (number, change) = decode_change(row?)?;
             let value = self.present(&change)?;
             let (added, bytes) = (self.piece.len() - rows_before, (self.bytes - bytes_before) as u64);
-            // A piece may end only if this round has then sent about twice as many as have gathered for the next, so that rounds still halve.
-            let is_ahead = added > 0
-                && self.is_far_from_the_end(next)
-                && sent_before.saturating_add(bytes) / (bytes / added as u64) / 2 >= gathered;
-            if is_ahead && added >= CHANGES_ENOUGH || !self.fits(&change.key, value.as_ref()) {
-                self.may_rest = is_ahead && added <= CHANGES_ENOUGH && next.rounds <= 1;
+            let is_ahead_by = |percent: u64| {
+                let sent = || sent_before.saturating_add(bytes) / (bytes / added as u64);
+                added > 0
+                    && self.is_far_from_the_end(next)
+                    && sent().saturating_mul(100) / percent >= gathered
+            };
+            if added >= CHANGES_ENOUGH && is_ahead_by(ENDS_PERCENT) || !self.fits(&change.key, value.as_ref())
+            {
+                // At the beginning of a round nothing has gathered yet, however fast the writers are.
+                let is_short = added <= CHANGES_ENOUGH && sent_before > 0;
+                self.may_rest = is_short && next.rounds <= 1 && is_ahead_by(RESTS_PERCENT);
                 return self.remaining(number, &change, changes);
             }
             self.add(change.kind, change.key, value);

@@ -4,13 +4,16 @@
 
 mod world;
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use flotilla_shardkv::api::command::{Kind, Seal, Write};
 use flotilla_shardkv::api::op::Op;
 use flotilla_shardkv::api::{
     Answer, Code, Command, Query, TransferAnswer, TransferCursor, TransferPhase, WriteId,
 };
-use flotilla_shardkv::{Action, Options};
+use flotilla_shardkv::{Action, Options, ShardKv};
 use flotilla_types::engine::Rows;
 use flotilla_types::{ConfigNum, Engine, EngineError, GroupId, Machine, Reader, ShardConfig, ShardId, Txn};
 use world::Replica;
@@ -182,7 +185,7 @@ fn only_a_copy_that_is_twice_as_fast_as_the_writers_may_rest() {
     let Chase { pieces, rests, rounds, .. } = chase(80_000, 50, 256 << 10);
     assert!(rounds == 1 && rests >= 10, "{rests} rests in {pieces} pieces");
     let Chase { pieces, rests, rounds, .. } = chase(80_000, 150, 256 << 10);
-    assert!(rounds == 1 && rests <= 3, "{rests} rests in {pieces} pieces: only the first of a round");
+    assert!(rounds == 1 && rests == 0, "{rests} rests in {pieces} pieces");
 }
 
 #[test]
@@ -251,4 +254,43 @@ fn changes_from_before_the_round_are_not_cut_in_the_middle_of_other_work() {
         assert_eq!(chunk.rows.is_empty(), briefs.contains(&true), "piece {}", briefs.len());
         apply(&mut target, [Kind::InsertShards(chunk)]);
     }
+}
+
+/// Rows that remember which of them were asked for.
+struct Watched<'a>(&'a dyn Reader, RefCell<BTreeSet<Vec<u8>>>);
+
+impl Reader for Watched<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.1.borrow_mut().insert(key.to_vec());
+        self.0.get(key)
+    }
+
+    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Rows<'a> {
+        self.0.scan(start, end)
+    }
+}
+
+#[test]
+fn what_a_heavy_piece_will_read_is_known_before() {
+    let (mut source, mut target) = owners(2000);
+    apply(&mut source, writes(2000..4000, 2000));
+    let mut heavy = Vec::new();
+    while let (cursor, false) = next_pull(&target) {
+        let TransferAnswer::Chunk(chunk) = ask(&source, cursor, false, 3 * PIECE_BYTES) else {
+            panic!("no piece")
+        };
+        let insert = Command { kind: Some(Kind::InsertShards(chunk)) };
+        let view = target.engine.view();
+        let [before, then] = [(); 2].map(|()| Watched(&view, RefCell::default()));
+        target.kv.prefetch(&before, &insert).expect("memory does not fail");
+        target.kv.clone().apply(&mut Txn::new(&then), insert.clone()).expect("memory does not fail");
+        let (is_heavy, read) = (ShardKv::is_heavy(&insert), then.1.into_inner());
+        // What a piece has written itself it does not read.
+        assert!(read.is_subset(&before.1.into_inner()));
+        assert!(is_heavy || read.len() < 32, "{} rows are read", read.len());
+        heavy.push(is_heavy);
+        drop(view);
+        apply(&mut target, insert.kind);
+    }
+    assert!(matches!(heavy[..], [false, .., true, true]), "{heavy:?}");
 }

@@ -86,6 +86,18 @@ pub trait Machine: Clone + Send + Sync + 'static {
         false
     }
 
+    /// Whether applying a command may wait for the disk many times. Other tasks do not wait for it then.
+    fn is_heavy(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
+    /// Reads the rows that applying a heavy command will read, so that they are in memory then. They may change meanwhile.
+    fn prefetch(&self, rows: &dyn Reader, command: &Self::Command) -> Result<(), EngineError> {
+        let _ = (rows, command);
+        Ok(())
+    }
+
     /// Answers a query from `self` and a view of the rows of the same moment.
     fn query(&self, rows: &dyn Reader, query: Self::Query) -> Result<Self::Answer, EngineError>;
 

@@ -128,6 +128,12 @@ impl Performer<ShardKv> for KvPerformer {
         Some(Action::Pull { shard, config, from, cursor, seal: false })
     }
 
+    fn gives_way(&self, action: &Action) -> bool {
+        // Whoever writes to the shard waits for its last pieces.
+        let Action::Pull { shard, seal: false, .. } = *action else { return false };
+        self.0.pieces.busy(shard) && !self.0.pieces.is_last(shard)
+    }
+
     fn comes_again(&self, action: &Action) -> bool {
         matches!(action, Action::Expire { .. })
     }

@@ -81,6 +81,8 @@ impl Inner {
             shard: shard.get(),
             config: config.get(),
             leader: cursor.phase() == TransferPhase::Delta,
+            // Only rows can wait: changes pile up.
+            gently: cursor.phase() == TransferPhase::Rows && self.pieces.busy(shard),
             cursor: Some(cursor),
             seal: seal && !hesitates,
             bytes_max: self.env.faults.choose(site::TINY_TRANSFER_CHUNK, chunk_bytes as u64, 1),

@@ -28,10 +28,10 @@ impl Commands {
                 ..refused(Code::WrongLeader, "another replica leads: ask it")
             };
         }
-        let first = transfer(&group, request);
+        let first = transfer(&group, request).await;
         let answer = match first {
             Some(TransferAnswer::SealFirst) => match self.seal(&group, request).await {
-                Ok(()) => transfer(&group, request),
+                Ok(()) => transfer(&group, request).await,
                 Err(reply) => return from_reply(reply),
             },
             answer => answer,
@@ -107,7 +107,7 @@ impl Commands {
     }
 }
 
-fn transfer(group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Option<TransferAnswer> {
+async fn transfer(group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Option<TransferAnswer> {
     let asked = usize::try_from(request.bytes_max).unwrap_or(usize::MAX);
     let query = Query::Transfer {
         shard: ShardId(request.shard),
@@ -116,7 +116,8 @@ fn transfer(group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Option<Tr
         seal: request.seal,
         bytes_max: if asked == 0 { CHUNK_BYTES } else { asked.min(MESSAGE_BYTES_MAX / 4) },
     };
-    match group.read_local(query) {
+    let answer = if request.gently { group.read_local_gently(query).await } else { group.read_local(query) };
+    match answer {
         Ok(Answer::Transfer(answer)) => Some(answer),
         _ => None,
     }

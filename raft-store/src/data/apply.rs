@@ -12,6 +12,7 @@ use prost::Message;
 
 use super::engine::closed;
 use super::view::{Applied, MACHINE_KEYS, MachineRows, Replica, View};
+use crate::blocking::blocking;
 use crate::log::keys::LogKey;
 use crate::raft_types::{C, Commands, Payload, Responses, StoredMembership};
 
@@ -21,7 +22,7 @@ pub(crate) const ROUND_ENTRIES_MAX: usize = 1024;
 /// A larger round may run long enough to be worth moving other tasks off this thread, which costs several wake-ups and cold caches. The
 /// small writes of some hundred clients are to stay below it.
 const INLINE_BYTES_MAX: usize = 256 * 1024;
-/// One command of more may bring hundreds of rows, for each of which an old one is looked for: the changes of a moving shard do.
+/// One command of more may bring many rows, or large ones, for each of which an old one is looked for.
 const INLINE_COMMAND_BYTES_MAX: usize = 32 * 1024;
 /// About how many rows a command writes: a client's write, its key, its session, and now and then another.
 const COMMAND_ROWS: usize = 3;
@@ -166,7 +167,11 @@ fn apply_commands<M: Machine>(
     txn.reserve(COMMAND_ROWS * batch.commands.len());
     let mut responses = Vec::with_capacity(batch.commands.len());
     for command in batch.commands {
-        responses.push(machine.apply(txn, decode_whole(command)?)?);
+        let command = decode_whole(command)?;
+        responses.push(match M::is_heavy(&command) {
+            true => blocking(|| machine.apply(txn, command))?,
+            false => machine.apply(txn, command)?,
+        });
     }
     Ok(Responses::new(responses))
 }

@@ -8,6 +8,7 @@
 //! [`DataEngine::reclaim`]: super::engine::DataEngine::reclaim
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{EngineError, Machine, WriteBatch};
@@ -15,8 +16,14 @@ use flotilla_types::{EngineError, Machine, WriteBatch};
 use super::view::{Replica, machine_keys};
 use crate::blocking::blocking;
 
-/// Sweeps now and whenever the machine says that there may be garbage.
-pub(crate) async fn sweep_forever<M: Machine>(replica: Arc<Replica<M>>) {
+/// To sweep a database of so many bytes keeps a processor and the disk busy for a while. Were all replicas at it together, no majority
+/// would be quick...
+const LARGE_BYTES: u64 = 128 * 1024 * 1024;
+/// ... so each begins so much later than the one before.
+const TURN: Duration = Duration::from_secs(1);
+
+/// Sweeps now and whenever the machine says that there may be garbage; `turn` counts from 0.
+pub(crate) async fn sweep_forever<M: Machine>(replica: Arc<Replica<M>>, turn: u32) {
     let mut garbage = replica.garbage.subscribe();
     loop {
         garbage.mark_unchanged();
@@ -26,6 +33,13 @@ pub(crate) async fn sweep_forever<M: Machine>(replica: Arc<Replica<M>>) {
         }
         if garbage.changed().await.is_err() {
             return;
+        }
+        let bytes = || {
+            let db = replica.view.read().db.clone();
+            db.engine.bytes()
+        };
+        if turn > 0 && blocking(bytes) >= LARGE_BYTES {
+            tokio::time::sleep(TURN * turn).await;
         }
     }
 }

@@ -221,6 +221,13 @@ impl<M: Machine> Replica<M> {
         use_view(applied, &held.machine, &rows)
     }
 
+    /// Brings the rows that a command will need into memory. Nobody waits for it.
+    pub fn prefetch(&self, command: &M::Command) -> Result<(), EngineError> {
+        let view = self.view.read().clone();
+        let rows = MachineRows(view.db.engine.latest());
+        view.machine.prefetch(&rows, command)
+    }
+
     /// What may be swept, and the database it was found in.
     pub fn garbage(&self) -> Result<(Arc<Db>, Vec<(Bytes, Bytes)>), EngineError> {
         let held = self.hold_for_snapshot();

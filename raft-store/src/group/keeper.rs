@@ -58,6 +58,11 @@ pub(crate) struct Keeper<M: Machine> {
     pub links: Links,
 }
 
+/// When it is a member's turn to do what all of them must, counted from 0.
+pub(super) fn phase_of(member: MemberId) -> u32 {
+    (member.get() % u64::from(PHASES)) as u32
+}
+
 impl<M: Machine> Keeper<M> {
     /// Looks whenever the replica has applied more, or its database has `freed` space.
     ///
@@ -69,7 +74,7 @@ impl<M: Machine> Keeper<M> {
         mut progress: watch::Receiver<Progress>,
         mut freed: watch::Receiver<u64>,
     ) {
-        let phase = (member.get() % u64::from(PHASES)) as u32;
+        let phase = phase_of(member);
         let mut ahead = phase;
         let mut again = None;
         loop {

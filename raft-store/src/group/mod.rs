@@ -9,7 +9,7 @@
 //! ```
 //!
 //! * [`options`]: patience and bounds. [`open`]: from the disk to a running replica.
-//! * [`propose`] and [`read`]: the two ways in. [`members`]: who belongs to it.
+//! * [`propose`] and [`read`]: the two ways in. [`bulk`]: many rows at a time. [`members`]: who belongs to it.
 //! * [`keeper`]: keeps the log short. [`heartbeat`]: when a leader says that it is there. [`ticks`]: when the others look whether
 //!   it is. [`vacancy`]: what they do when its process has died. [`amnesia`]: what becomes of those that forgot something.
 //!   [`retention`]: the log that is kept for others. [`rot`]: a leader whose snapshot is damaged. [`progress`]: what may be watched.
@@ -17,10 +17,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use flotilla_proto::env::{Clock, Spawner};
 use flotilla_proto::faults::Faults;
-use flotilla_types::{Machine, Wire};
+use flotilla_types::Machine;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant, Raft};
 use parking_lot::Mutex;
@@ -39,6 +38,7 @@ use crate::raft_types::C;
 use crate::store::{Claim, Store};
 
 mod amnesia;
+mod bulk;
 pub(crate) mod heartbeat;
 mod keeper;
 pub mod members;
@@ -131,34 +131,6 @@ impl<M: Machine> Group<M> {
     /// Replicates commands in one log entry, applied one after the other with nothing in between.
     pub async fn propose_many(&self, commands: Vec<M::Command>) -> Result<Vec<M::Response>, ProposeError> {
         self.inner.proposals.propose(commands).await
-    }
-
-    /// The same for a command that may bring many rows ([`Machine::part`]): then they travel as a table.
-    pub async fn propose_rows(&self, command: M::Command) -> Result<M::Response, ProposeError> {
-        let Some((parted, table)) = self.part(&command) else { return self.propose(command).await };
-        // Its rows are not kept in memory until the commit.
-        drop(command);
-        let mut responses = self.inner.proposals.propose_with(parted, table).await?;
-        responses.pop().ok_or_else(|| ProposeError::Unknown("no response".to_owned()))
-    }
-
-    /// A command and the table of its rows; none: it travels whole.
-    fn part(&self, command: &M::Command) -> Option<(M::Command, Bytes)> {
-        let view = self.inner.replica.view.read().clone();
-        blocking(|| {
-            let bulk = view.machine.part(command, self.inner.limits.bulk_bytes_min)?;
-            match view.db.engine.table(&bulk.rows) {
-                // What is left of the command may be long, too.
-                Ok(table) => {
-                    let fits = table.len() + bulk.command.bytes_len() < self.inner.limits.command_bytes_max;
-                    fits.then(|| (bulk.command, self.inner.replica.dir.disk().stage_table(table)))
-                }
-                Err(error) => {
-                    tracing::warn!(replica = %self.id(), error = %describe(&error), "rows travel one by one");
-                    None
-                }
-            }
-        })
     }
 
     /// Reads what is true now: the answer holds at some moment between the call and its return.

@@ -10,7 +10,7 @@ use openraft::Raft;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::keeper::Keeper;
+use super::keeper::{Keeper, phase_of};
 use super::options::{GroupOptions, RaftTimings, raft_config};
 use super::progress::{Progress, watch_raft};
 use super::propose::Proposals;
@@ -59,7 +59,7 @@ impl<M: Machine> Group<M> {
         let leadership = Leadership::new(raft.clone(), followers, progress.clone(), &timings);
         let (reads, read) = Reads::new(leadership, replica.clone(), &limits, &timings, spawner.clone());
         spawner.spawn(read);
-        spawner.spawn(sweep_forever(replica.clone()));
+        spawner.spawn(sweep_forever(replica.clone(), phase_of(id.member)));
         let keeper = Keeper {
             raft: raft.clone(),
             log: log.clone(),
@@ -74,6 +74,8 @@ impl<M: Machine> Group<M> {
             clock: env.clock.clone(),
             random: env.random.clone(),
             stop: spawner.token().child_token(),
+            held: Arc::default(),
+            spawner: spawner.clone(),
             receiving: tokio::sync::Semaphore::new(1),
             chunk_patience: Duration::from_millis(timings.snapshot_chunk_ms_max),
             heard: Heard::default(),
@@ -127,6 +129,7 @@ fn links_of(
         followers: Arc::default(),
         voters: Arc::new(Voters::new(log)),
         laggards: Arc::default(),
+        ahead: Arc::default(),
         faults: env.faults.clone(),
     }
 }

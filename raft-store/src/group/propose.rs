@@ -83,8 +83,9 @@ impl<M: Machine> Proposals<M> {
     }
 
     /// Proposes a command with the table of the rows that it brings.
-    pub async fn propose_with(&self, command: M::Command, table: Bytes) -> Reply<M> {
-        self.submit(vec![command], table).await
+    pub async fn propose_with(&self, command: M::Command, table: Bytes) -> Result<M::Response, ProposeError> {
+        let mut responses = self.submit(vec![command], table).await?;
+        responses.pop().ok_or_else(|| ProposeError::Unknown("no response".to_owned()))
     }
 
     async fn submit(&self, commands: Vec<M::Command>, table: Bytes) -> Reply<M> {

@@ -32,6 +32,7 @@ const STAGED_BYTES_MAX: usize = 2 * 1024 * 1024;
 const SUFFIX: &str = ".sst";
 /// Past the cache, disks take whole sectors only, from memory that begins at a multiple of their size. Few have larger ones.
 const SECTOR_BYTES: usize = 4096;
+const SLICE_BYTES: usize = 64 * SECTOR_BYTES;
 
 /// Where the tables of a node's log are: known once the log is open. Cheap to clone.
 #[derive(Clone, Default)]
@@ -75,7 +76,7 @@ impl Drop for Staged {
 
 impl TablesPlace {
     /// Writes a table that is about to be appended, and gives the same bytes. If that fails the log's writer does it, and hears why.
-    pub fn stage(&self, table: Bytes) -> Bytes {
+    pub fn stage(&self, table: Bytes, way: Way) -> Bytes {
         let dir = self.dir.lock().clone();
         if table.len() > STAGED_BYTES_MAX || self.loading.load(Ordering::Relaxed) > 0 || dir == Path::new("")
         {
@@ -83,11 +84,8 @@ impl TablesPlace {
         }
         let staging = &self.staging;
         let path = dir.join(format!("{STAGED}{}", staging.count.fetch_add(1, Ordering::Relaxed)));
-        let written = File::create_new(&path).and_then(|mut file| {
-            file.write_all(&table)?;
-            if staging.fsync.load(Ordering::Relaxed) { file.sync_all() } else { Ok(()) }
-        });
-        if let Err(error) = written {
+        let fsync = staging.fsync.load(Ordering::Relaxed);
+        if let Err(error) = File::create_new(&path).and_then(|_| write_file(&path, &table, way, fsync)) {
             tracing::warn!(%error, "cannot write a table ahead of its entry: the log's writer tries again");
             let _ = fs::remove_file(&path);
             return table;
@@ -103,7 +101,7 @@ impl TablesPlace {
     }
 
     /// A database begins or ends to take rows that no client can read yet. While any does, tables go to the disk past the system's cache:
-    /// to fill it was a sixth of what a restore cost. Those of a moving shard do not, as they are read in a moment.
+    /// to fill it was a sixth of what a restore cost. Those of a shard that moves at full speed do not, as they are read in a moment.
     pub fn set_loading(&self, loading: bool) {
         match loading {
             true => self.loading.fetch_add(1, Ordering::Relaxed),
@@ -211,19 +209,8 @@ impl Tables {
 
     fn write_unfinished(&self, table: &[u8]) -> io::Result<PathBuf> {
         let unfinished = self.dir.join(UNFINISHED);
-        let is_loading = self.place.loading.load(Ordering::Relaxed) > 0;
-        let file = match is_loading.then(|| write_direct(&unfinished, table)) {
-            Some(Ok(file)) => file,
-            // Not every file system can. What else may have gone wrong is met here again.
-            Some(Err(_)) | None => {
-                let mut file = File::create(&unfinished)?;
-                file.write_all(table)?;
-                file
-            }
-        };
-        if self.fsync {
-            file.sync_all()?;
-        }
+        let way = if self.place.loading.load(Ordering::Relaxed) > 0 { Way::Direct } else { Way::Cached };
+        write_file(&unfinished, table, way, self.fsync)?;
         Ok(unfinished)
     }
 
@@ -240,8 +227,37 @@ impl Tables {
     }
 }
 
-/// Writes a file past the system's cache. It is not synced.
-fn write_direct(path: &Path, bytes: &[u8]) -> io::Result<File> {
+/// How a table goes to the disk.
+#[derive(Clone, Copy)]
+pub(crate) enum Way {
+    /// Through the system's cache: quick to read again.
+    Cached,
+    /// Past it: to fill it takes a processor longer than all else.
+    Direct,
+    /// Past it, and slice by slice: a sync of the log waits for one of them at most.
+    Gentle,
+}
+
+fn write_file(path: &Path, bytes: &[u8], way: Way, fsync: bool) -> io::Result<()> {
+    let direct = match way {
+        Way::Cached => None,
+        Way::Direct => Some(write_direct(path, bytes, usize::MAX)),
+        Way::Gentle => Some(write_direct(path, bytes, SLICE_BYTES)),
+    };
+    let file = match direct {
+        Some(Ok(file)) => file,
+        // Not every file system can. What else may have gone wrong is met here again.
+        Some(Err(_)) | None => {
+            let mut file = File::create(path)?;
+            file.write_all(bytes)?;
+            file
+        }
+    };
+    if fsync { file.sync_all() } else { Ok(()) }
+}
+
+/// Writes a file past the system's cache, so many bytes at a time. It is not synced.
+fn write_direct(path: &Path, bytes: &[u8], slice_bytes: usize) -> io::Result<File> {
     let mut file = File::create(path)?;
     fcntl_setfl(&file, OFlags::DIRECT)?;
     let padded = bytes.len().next_multiple_of(SECTOR_BYTES);
@@ -250,7 +266,7 @@ fn write_direct(path: &Path, bytes: &[u8]) -> io::Result<File> {
     buffer.resize(begin, 0);
     buffer.extend_from_slice(bytes);
     buffer.resize(begin + padded, 0);
-    file.write_all(&buffer[begin..])?;
+    buffer[begin..].chunks(slice_bytes).try_for_each(|slice| file.write_all(slice))?;
     file.set_len(bytes.len() as u64)?;
     Ok(file)
 }
@@ -303,14 +319,14 @@ mod tests {
             files.map(|file| file.metadata().expect("a file").ino()).collect::<Vec<_>>()
         };
         let tables = open();
-        drop(place.stage(Bytes::from(vec![1; 100])));
+        drop(place.stage(Bytes::from(vec![1; 100]), Way::Cached));
         assert!(files().is_empty(), "it was never appended");
-        let table = place.stage(Bytes::from(vec![2; 100]));
+        let table = place.stage(Bytes::from(vec![2; 100]), Way::Cached);
         let staged = files();
         write(&tables, |batch| batch.put(key(1), table.clone()));
         assert_eq!((files(), staged.len()), (staged, 1), "the same file");
         // Appended again, or only a part of one: the writer does it.
-        let other = place.stage(Bytes::from(vec![3; 100]));
+        let other = place.stage(Bytes::from(vec![3; 100]), Way::Cached);
         write(&tables, |batch| {
             batch.put(key(2), table.clone());
             batch.put(key(3), other.slice(..50));
@@ -330,11 +346,15 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let place = TablesPlace::default();
         let tables = Tables::open(dir.path(), true, &place, |_| Ok(false)).expect("opens");
-        place.set_loading(true);
-        for length in [1, SECTOR_BYTES - 1, SECTOR_BYTES, 3 * SECTOR_BYTES + 1] {
+        for length in [1, SECTOR_BYTES - 1, SECTOR_BYTES, 3 * SECTOR_BYTES + 1, 2 * SLICE_BYTES + 1] {
             let table: Bytes = (1..=250).cycle().take(length).collect();
+            let staged = place.stage(table.clone(), Way::Gentle);
+            place.set_loading(true);
+            write(&tables, |batch| batch.put(key(2), staged));
             write(&tables, |batch| batch.put(key(1), table.clone()));
-            assert_eq!(tables.get(&key(1)).expect("reads"), Some(table), "{length} bytes");
+            place.set_loading(false);
+            let found = [1, 2].map(|last| tables.get(&key(last)).expect("reads"));
+            assert!(found.iter().all(|found| found.as_ref() == Some(&table)), "{length} bytes");
         }
     }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use flotilla_proto::env::{Clock, Random};
+use bytes::Bytes;
+use flotilla_proto::env::{Clock, Random, Spawner};
+use flotilla_proto::faults::{mark, site};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::Machine;
 use flotilla_types::planted::{self, Bug};
@@ -23,10 +25,10 @@ use crate::blocking::blocking;
 use crate::convert;
 use crate::data::state_machine::StateMachine;
 use crate::data::view::Replica;
-use crate::disk::Disk;
 use crate::log::replica::next;
+use crate::net::ahead::{self, HOLD, Held};
 use crate::net::followers::follows;
-use crate::raft_types::{C, Payload, Runtime};
+use crate::raft_types::{C, Runtime};
 
 /// One replica, without the type of its machine.
 #[async_trait]
@@ -35,6 +37,12 @@ pub(crate) trait Handler: Send + Sync {
         &self,
         requests: BoxStream<'static, AppendEntriesRequest<C>>,
     ) -> BoxStream<'static, Result<pb::AppendReply, Status>>;
+
+    /// Writes a table whose entry is to come, and gives the number by which that may name it.
+    async fn hold_table(&self, table: Bytes) -> u64;
+
+    /// Gives the entries the tables that they name, and writes those that they bring: only this group waits for that.
+    fn place_tables(&self, request: &mut pb::AppendRequest);
 
     async fn heartbeat(&self, request: AppendEntriesRequest<C>) -> Result<pb::AppendReply, Status>;
 
@@ -65,6 +73,9 @@ pub(crate) struct GroupHandler<M: Machine> {
     pub random: Arc<dyn Random>,
     /// Cancelled when the group shuts down: streams must not keep the server from stopping.
     pub stop: CancellationToken,
+    /// Tables whose entries are to come, and who lets go of them if none does.
+    pub held: Arc<Held>,
+    pub spawner: Spawner,
     /// Held while a snapshot is received: one at a time.
     pub receiving: tokio::sync::Semaphore,
     pub chunk_patience: Duration,
@@ -132,18 +143,6 @@ fn hasty<M: Machine>(
     })
 }
 
-/// Only this group waits while its tables are written.
-fn stage_tables(disk: &dyn Disk, mut request: AppendEntriesRequest<C>) -> AppendEntriesRequest<C> {
-    for entry in &mut request.entries {
-        if let Payload::Normal(commands) = &mut entry.payload
-            && !commands.table.is_empty()
-        {
-            commands.table = blocking(|| disk.stage_table(commands.table.clone()));
-        }
-    }
-    request
-}
-
 fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the replica has stopped: {error}"))
 }
@@ -159,8 +158,6 @@ impl<M: Machine> Handler for GroupHandler<M> {
         }
         // Both halves end with the group: openraft holds the requests in a task of its own.
         let requests = requests.take_until(self.stop.clone().cancelled_owned());
-        let disk = self.replica.dir.disk().clone();
-        let requests = requests.map(move |request| stage_tables(&*disk, request));
         let raft = self.raft.clone();
         let open = async move {
             let replies: BoxStream<'static, _> = raft.stream_append(requests).boxed();
@@ -175,6 +172,30 @@ impl<M: Machine> Handler for GroupHandler<M> {
             Ok(convert::append_reply(&answer, clock.now_ms()))
         });
         replies.take_until(self.stop.clone().cancelled_owned()).boxed()
+    }
+
+    async fn hold_table(&self, table: Bytes) -> u64 {
+        let table = ahead::write(self.replica.dir.disk(), table).await;
+        let (number, held) = (self.random.next_u64(), self.held.clone());
+        if !self.replica.faults.fires(site::FORGOTTEN_TABLE) {
+            held.put(number, table);
+        }
+        self.spawner.spawn(async move {
+            tokio::time::sleep(HOLD).await;
+            held.take(number);
+        });
+        number
+    }
+
+    fn place_tables(&self, request: &mut pb::AppendRequest) {
+        for entry in &mut request.entries {
+            if let Some(table) = entry.held_table.and_then(|number| self.held.take(number)) {
+                (entry.table, entry.held_table) = (table, None);
+                self.replica.faults.seen(mark::TABLE_CAME_AHEAD);
+            } else if !entry.table.is_empty() {
+                entry.table = blocking(|| self.replica.dir.disk().stage_table(entry.table.clone()));
+            }
+        }
     }
 
     async fn heartbeat(&self, request: AppendEntriesRequest<C>) -> Result<pb::AppendReply, Status> {

@@ -15,6 +15,7 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::ahead::TABLE_BYTES_MAX;
 use super::handler::Handler;
 use super::hearing::Hearing;
 use super::link::RAFT_MESSAGE_BYTES_MAX;
@@ -142,11 +143,13 @@ impl RaftService for RaftServer {
             let hello = hello.map_err(|_| Status::deadline_exceeded("no route in time"))??;
             let (handler, from) = server.find(hello.and_then(|hello| hello.route))?;
             // The stream ends at a request that cannot be read, and the leader starts another.
-            let requests = stream::unfold(requests, move |mut requests| async move {
-                let request = requests.message().await.ok()??;
-                check_from(request.vote.as_ref(), from).ok()?;
-                Some((convert::append_from(request).ok()?, requests))
-            });
+            let requests =
+                stream::unfold((requests, handler.clone()), move |(mut requests, handler)| async move {
+                    let mut request = requests.message().await.ok()??;
+                    check_from(request.vote.as_ref(), from).ok()?;
+                    handler.place_tables(&mut request);
+                    Some((convert::append_from(request).ok()?, (requests, handler)))
+                });
             Ok::<_, Status>(handler.stream(requests.boxed()))
         };
         Ok(Response::new(stream::once(replies).try_flatten().boxed()))
@@ -160,6 +163,21 @@ impl RaftService for RaftServer {
         let mut deserted = self.deserted.subscribe();
         let end = async move { drop(deserted.wait_for(|deserted| *deserted).await) };
         Ok(Response::new(replies.take_until(end).boxed()))
+    }
+
+    async fn hold_table(
+        &self,
+        request: Request<pb::HoldTableRequest>,
+    ) -> Result<Response<pb::HoldTableReply>, Status> {
+        let pb::HoldTableRequest { route, table } = request.into_inner();
+        let (handler, _) = self.find(route)?;
+        if !(1..=TABLE_BYTES_MAX).contains(&table.len()) {
+            let bytes = table.len();
+            return Err(Status::invalid_argument(format!(
+                "a table of {bytes} bytes is not held, only one of 1 to {TABLE_BYTES_MAX}: send it with its entry"
+            )));
+        }
+        Ok(Response::new(pb::HoldTableReply { number: handler.hold_table(table).await }))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::env::Environment;
+use flotilla_proto::faults::Faults;
 use flotilla_raft_store::{
     Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, RaftServer, RaftTimings, ReplicaId, Store,
     StoreOptions,
@@ -37,7 +38,7 @@ pub struct Node {
     server: RaftServer,
     stop: CancellationToken,
     serving: tokio::task::JoinHandle<()>,
-    env: Environment,
+    pub env: Environment,
 }
 
 impl Node {
@@ -48,7 +49,7 @@ impl Node {
 
     /// The same with whatever storage.
     pub async fn start_on(store: StoreOptions, address: Option<String>, limits: &GroupLimits) -> Self {
-        let (n, env) = (store.node.get(), Environment::real());
+        let (n, env) = (store.node.get(), Environment { faults: Faults::counting(), ..Environment::real() });
         let store = Store::open(store, &env).expect("store");
         let address = address.unwrap_or_else(|| "127.0.0.1:0".to_owned());
         let listener = env.network.listen(address.parse().expect("address")).await.expect("listen");

@@ -64,6 +64,10 @@ impl Disk for RocksIncarnation {
         self.rocks.stage_table(table)
     }
 
+    fn stage_table_gently(&self, table: Bytes) -> Bytes {
+        self.rocks.stage_table_gently(table)
+    }
+
     fn files(&self) -> &dyn Files {
         &self.way
     }

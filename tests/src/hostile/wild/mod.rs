@@ -68,6 +68,7 @@ fn kv_requests() -> Vec<Valid> {
         bytes_max: 99,
         chunks_max: 2,
         leader: false,
+        gently: true,
     };
     vec![
         valid(service, "Command", &put),
@@ -111,6 +112,7 @@ fn raft_requests() -> Vec<Valid> {
     vec![
         valid(service, "StreamAppend", &append),
         valid(service, "StreamHeartbeats", &heartbeats),
+        valid(service, "HoldTable", &raft::HoldTableRequest { route, table: "table".into() }),
         valid(service, "Vote", &raft::VoteRequest { route, vote, last, ..Default::default() }),
         valid(
             service,

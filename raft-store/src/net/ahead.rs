@@ -1,0 +1,160 @@
+//! Tables that go to the followers before their entries.
+//!
+//! A log is replicated in order: whoever writes after an entry with a table waits while that travels, and while every follower writes and
+//! syncs it. So a leader that has time hands it to one voter after the other first, and the entry then only names it.
+//!
+//! ```text
+//!   leader                                    follower
+//!   HoldTable(table)                     -->  writes and syncs it
+//!                                        <--  a number
+//!   StreamAppend(entry with the number)  -->  puts the table back in; Raft and the log see the entry as it was proposed
+//! ```
+//!
+//! Nothing rests on it. A number is used once: a follower that no longer knows it ends the stream, and in the next one the entry comes whole.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_proto::net::Lane;
+use flotilla_proto::raft_v1 as pb;
+use flotilla_types::MemberId;
+use openraft::base::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+use super::link::Link;
+use crate::blocking::aside;
+use crate::disk::Disk;
+
+/// The largest table that goes ahead.
+pub(crate) const TABLE_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// How long a member may take for one.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// One that has failed gets its tables with their entries for so long: who is away must not slow down every piece of a move.
+const SHUNNED: Duration = Duration::from_secs(10);
+/// How many a replica holds, and for how long: the leader may be gone.
+const HELD_MAX: usize = 16;
+pub(crate) const HOLD: Duration = Duration::from_secs(10);
+
+/// What a leader has sent ahead.
+#[derive(Default)]
+pub(crate) struct Ahead {
+    /// Who holds which table under what number.
+    sent: Mutex<Vec<(MemberId, Bytes, u64)>>,
+    failed: Mutex<BTreeMap<MemberId, Instant>>,
+}
+
+/// One table that a member holds. Once this is dropped, it is sent again with its entry.
+pub(crate) struct Receipt(Arc<Ahead>, MemberId, u64);
+
+impl Drop for Receipt {
+    fn drop(&mut self) {
+        self.0.sent.lock().retain(|(member, _, number)| (*member, *number) != (self.1, self.2));
+    }
+}
+
+/// Writes a table on this node, ahead of its entry, and gives the same. If that fails the log's writer does it.
+pub(crate) async fn write(disk: &Arc<dyn Disk>, table: Bytes) -> Bytes {
+    let (disk, same) = (disk.clone(), table.clone());
+    // It keeps its priority: there is little to compute, and the file system's locks are everybody's. The copy lets go of the message
+    // around the table, which may be far longer.
+    aside(move || disk.stage_table_gently(Bytes::copy_from_slice(&same))).await.unwrap_or(table)
+}
+
+/// Hands a table to a member; none: it will come with its entry.
+pub(crate) async fn send(link: &Link, table: &Bytes) -> Option<Receipt> {
+    let ahead = &link.links.ahead;
+    ahead.failed.lock().retain(|_, since| since.elapsed() < SHUNNED);
+    if table.len() > TABLE_BYTES_MAX || ahead.failed.lock().contains_key(&link.to) {
+        return None;
+    }
+    match ask_to_hold(link, table.clone()).await {
+        Ok(number) => {
+            ahead.sent.lock().push((link.to, table.clone(), number));
+            Some(Receipt(ahead.clone(), link.to, number))
+        }
+        Err(status) => {
+            let (replica, why) = (link.route().to, status.message());
+            tracing::debug!(%replica, why, "it gets tables with their entries for a while");
+            ahead.failed.lock().insert(link.to, Instant::now());
+            None
+        }
+    }
+}
+
+async fn ask_to_hold(link: &Link, table: Bytes) -> Result<u64, Status> {
+    let mut client = link.client(Lane::Bulk).map_err(|error| Status::unavailable(error.to_string()))?;
+    let request = pb::HoldTableRequest { route: Some(link.route().into()), table };
+    let call: BoxFuture<'static, _> = Box::pin(async move { client.hold_table(request).await });
+    let answer = timeout(PATIENCE, call).await.map_err(|_| Status::deadline_exceeded("no answer in time"))?;
+    Ok(answer?.into_inner().number)
+}
+
+impl Ahead {
+    /// Puts numbers in the place of the tables that `member` holds.
+    pub fn leave_out(&self, member: MemberId, request: &mut pb::AppendRequest) {
+        for entry in request.entries.iter_mut().filter(|entry| !entry.table.is_empty()) {
+            let mut sent = self.sent.lock();
+            if let Some(at) = sent.iter().position(|(to, table, _)| *to == member && *table == entry.table) {
+                (entry.table, entry.held_table) = (Bytes::new(), Some(sent.swap_remove(at).2));
+            }
+        }
+    }
+}
+
+/// What a follower holds, oldest first.
+#[derive(Default)]
+pub(crate) struct Held(Mutex<VecDeque<(u64, Bytes)>>);
+
+impl Held {
+    /// Holds a table under a number that no earlier life of this replica has given out.
+    pub fn put(&self, number: u64, table: Bytes) {
+        let mut held = self.0.lock();
+        held.push_back((number, table));
+        if held.len() > HELD_MAX {
+            held.pop_front();
+        }
+    }
+
+    /// The table is held no longer.
+    pub fn take(&self, number: u64) -> Option<Bytes> {
+        let mut held = self.0.lock();
+        let at = held.iter().position(|(known, _)| *known == number)?;
+        held.remove(at).map(|(_, table)| table)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_who_holds_a_table_is_given_its_number_and_only_once() {
+        let (ahead, one, other) = (Arc::new(Ahead::default()), MemberId(1), MemberId(2));
+        let hold = |table: &'static str, number| {
+            ahead.sent.lock().push((one, table.into(), number));
+            Receipt(ahead.clone(), one, number)
+        };
+        let sent = |to, table: &'static str| {
+            let entry = pb::Entry { table: table.into(), ..pb::Entry::default() };
+            let mut request = pb::AppendRequest { entries: vec![entry], ..pb::AppendRequest::default() };
+            ahead.leave_out(to, &mut request);
+            (request.entries[0].table.len(), request.entries[0].held_table)
+        };
+        let _receipt = hold("table", 7);
+        assert_eq!([sent(other, "table"), sent(one, "other")], [(5, None); 2]);
+        assert_eq!([sent(one, "table"), sent(one, "table")], [(0, Some(7)), (5, None)]);
+        drop(hold("table", 8));
+        assert_eq!(sent(one, "table"), (5, None), "its proposal is over");
+    }
+
+    #[test]
+    fn a_follower_holds_only_the_newest() {
+        let held = Held::default();
+        (0..=HELD_MAX as u64).for_each(|number| held.put(number, number.to_string().into()));
+        assert_eq!([held.take(0), held.take(1), held.take(1)], [None, Some("1".into()), None]);
+    }
+}
