@@ -17,12 +17,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_proto::env::Spawner;
 use flotilla_proto::net::Lane;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::MemberId;
 use openraft::base::BoxFuture;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
 use super::link::Link;
@@ -37,7 +38,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const SHUNNED: Duration = Duration::from_secs(10);
 /// How many a replica holds, and for how long: the leader may be gone.
 const HELD_MAX: usize = 16;
-pub(crate) const HOLD: Duration = Duration::from_secs(10);
+const HOLD: Duration = Duration::from_secs(10);
 
 /// What a leader has sent ahead.
 #[derive(Default)]
@@ -105,25 +106,49 @@ impl Ahead {
     }
 }
 
-/// What a follower holds, oldest first.
+/// What a follower holds.
 #[derive(Default)]
-pub(crate) struct Held(Mutex<VecDeque<(u64, Bytes)>>);
+pub(crate) struct Held(Mutex<Holding>);
+
+#[derive(Default)]
+struct Holding {
+    /// Oldest first: the number, the table, and until when.
+    tables: VecDeque<(u64, Bytes, Instant)>,
+    /// Whether a task lets go of them in time.
+    is_watched: bool,
+}
 
 impl Held {
     /// Holds a table under a number that no earlier life of this replica has given out.
-    pub fn put(&self, number: u64, table: Bytes) {
+    pub fn put(self: &Arc<Self>, spawner: &Spawner, number: u64, table: Bytes) {
         let mut held = self.0.lock();
-        held.push_back((number, table));
-        if held.len() > HELD_MAX {
-            held.pop_front();
+        held.tables.push_back((number, table, Instant::now() + HOLD));
+        if held.tables.len() > HELD_MAX {
+            held.tables.pop_front();
         }
+        if !std::mem::replace(&mut held.is_watched, true) {
+            let held = self.clone();
+            spawner.spawn(async move {
+                while let Some(until) = held.expire() {
+                    sleep_until(until).await;
+                }
+            });
+        }
+    }
+
+    /// Lets go of those whose time is over, and says when the next one's is.
+    fn expire(&self) -> Option<Instant> {
+        let mut held = self.0.lock();
+        held.tables.retain(|(.., until)| *until > Instant::now());
+        held.is_watched = !held.tables.is_empty();
+        held.tables.front().map(|(.., until)| *until)
     }
 
     /// The table is held no longer.
     pub fn take(&self, number: u64) -> Option<Bytes> {
         let mut held = self.0.lock();
-        let at = held.iter().position(|(known, _)| *known == number)?;
-        held.remove(at).map(|(_, table)| table)
+        let at = held.tables.iter().position(|(known, ..)| *known == number)?;
+        held.tables.remove(at).map(|(_, table, _)| table)
     }
 }
 
@@ -151,10 +176,15 @@ mod tests {
         assert_eq!(sent(one, "table"), (5, None), "its proposal is over");
     }
 
-    #[test]
-    fn a_follower_holds_only_the_newest() {
-        let held = Held::default();
-        (0..=HELD_MAX as u64).for_each(|number| held.put(number, number.to_string().into()));
-        assert_eq!([held.take(0), held.take(1), held.take(1)], [None, Some("1".into()), None]);
+    #[tokio::test(start_paused = true)]
+    async fn a_follower_holds_only_the_newest_and_not_for_long() {
+        let (held, spawner) = (Arc::new(Held::default()), Spawner::default());
+        for _ in 0..2 {
+            (0..=HELD_MAX as u64).for_each(|number| held.put(&spawner, number, number.to_string().into()));
+            assert_eq!(Arc::strong_count(&held), 2, "one task for all");
+            assert_eq!([held.take(0), held.take(1), held.take(1)], [None, Some("1".into()), None]);
+            tokio::time::sleep(2 * HOLD).await;
+            assert_eq!((held.take(2), Arc::strong_count(&held)), (None, 1));
+        }
     }
 }

@@ -26,7 +26,7 @@ use crate::convert;
 use crate::data::state_machine::StateMachine;
 use crate::data::view::Replica;
 use crate::log::replica::next;
-use crate::net::ahead::{self, HOLD, Held};
+use crate::net::ahead::{self, Held};
 use crate::net::followers::follows;
 use crate::raft_types::{C, Runtime};
 
@@ -176,14 +176,10 @@ impl<M: Machine> Handler for GroupHandler<M> {
 
     async fn hold_table(&self, table: Bytes) -> u64 {
         let table = ahead::write(self.replica.dir.disk(), table).await;
-        let (number, held) = (self.random.next_u64(), self.held.clone());
+        let number = self.random.next_u64();
         if !self.replica.faults.fires(site::FORGOTTEN_TABLE) {
-            held.put(number, table);
+            self.held.put(&self.spawner, number, table);
         }
-        self.spawner.spawn(async move {
-            tokio::time::sleep(HOLD).await;
-            held.take(number);
-        });
         number
     }
 
