@@ -53,8 +53,15 @@ impl Background {
             drop(room);
         };
         thread.spawn(run).ok()?;
-        let done = timeout(PATIENCE, done).await;
-        done.inspect_err(|_| *self.starved.lock() = Some(Instant::now())).ok()?.ok()
+        let Ok(done) = timeout(PATIENCE, done).await else {
+            tracing::info!(
+                seconds = RESPITE.as_secs(),
+                "no processor to spare: moves go on at the priority of clients for a while"
+            );
+            *self.starved.lock() = Some(Instant::now());
+            return None;
+        };
+        done.ok()
     }
 }
 

@@ -222,6 +222,25 @@ async fn garbage_is_swept_and_nothing_else() {
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn large_replicas_sweep_one_after_the_other() {
+    let limits = GroupLimits { sweep_in_turns_bytes: 0, ..GroupLimits::default() };
+    let cluster = Cluster::start(3, limits).await;
+    cluster.propose(command(PUT, "dead/1", "x")).await;
+    let leader = cluster.leader().await.n;
+    for n in 1..=3 {
+        cluster.caught_up(n, leader).await;
+    }
+    let buried = std::time::Instant::now();
+    cluster.propose(command(BURY, "", "")).await;
+    for n in 1..=3 {
+        let rows = || cluster.nodes[&n].group.read_local(Query::Count("dead/"));
+        eventually("the garbage is gone", || rows() == Ok(Answer::Count(0))).await;
+        assert!(buried.elapsed().as_secs() >= n, "member {n} has not waited for its turn");
+    }
+    cluster.stop().await;
+}
+
 /// The files below a directory, by inode: hard links take no space.
 fn files(dir: &Path) -> BTreeMap<u64, u64> {
     let mut found = BTreeMap::new();

@@ -16,14 +16,11 @@ use flotilla_types::{EngineError, Machine, WriteBatch};
 use super::view::{Replica, machine_keys};
 use crate::blocking::blocking;
 
-/// To sweep a database of so many bytes keeps a processor and the disk busy for a while. Were all replicas at it together, no majority
-/// would be quick...
-const LARGE_BYTES: u64 = 128 * 1024 * 1024;
-/// ... so each begins so much later than the one before.
+/// Were all replicas to sweep a large database together, no majority would be quick. So each begins so much later than the one before.
 const TURN: Duration = Duration::from_secs(1);
 
 /// Sweeps now and whenever the machine says that there may be garbage; `turn` counts from 0.
-pub(crate) async fn sweep_forever<M: Machine>(replica: Arc<Replica<M>>, turn: u32) {
+pub(crate) async fn sweep_forever<M: Machine>(replica: Arc<Replica<M>>, turn: u32, large_bytes: u64) {
     let mut garbage = replica.garbage.subscribe();
     loop {
         garbage.mark_unchanged();
@@ -38,7 +35,7 @@ pub(crate) async fn sweep_forever<M: Machine>(replica: Arc<Replica<M>>, turn: u3
             let db = replica.view.read().db.clone();
             db.engine.bytes()
         };
-        if turn > 0 && blocking(bytes) >= LARGE_BYTES {
+        if turn > 0 && blocking(bytes) >= large_bytes {
             tokio::time::sleep(TURN * turn).await;
         }
     }

@@ -221,7 +221,7 @@ impl<M: Machine> Replica<M> {
         use_view(applied, &held.machine, &rows)
     }
 
-    /// Brings the rows that a command will need into memory. Nobody waits for it.
+    /// Brings the rows that a command will need into memory. Commands are applied meanwhile.
     pub fn prefetch(&self, command: &M::Command) -> Result<(), EngineError> {
         let view = self.view.read().clone();
         let rows = MachineRows(view.db.engine.latest());

@@ -59,7 +59,7 @@ impl<M: Machine> Group<M> {
         let leadership = Leadership::new(raft.clone(), followers, progress.clone(), &timings);
         let (reads, read) = Reads::new(leadership, replica.clone(), &limits, &timings, spawner.clone());
         spawner.spawn(read);
-        spawner.spawn(sweep_forever(replica.clone(), phase_of(id.member)));
+        spawner.spawn(sweep_forever(replica.clone(), phase_of(id.member), limits.sweep_in_turns_bytes));
         let keeper = Keeper {
             raft: raft.clone(),
             log: log.clone(),

@@ -122,6 +122,8 @@ pub struct GroupLimits {
     pub keep_bytes: usize,
     /// So many bytes of rows that one command brings travel as a table.
     pub bulk_bytes_min: usize,
+    /// Replicas whose database has so many bytes sweep one after the other: it keeps a processor and the disk busy for a while.
+    pub sweep_in_turns_bytes: u64,
 }
 
 impl Default for GroupLimits {
@@ -141,6 +143,7 @@ impl Default for GroupLimits {
             keep_bytes: 32 * 1024 * 1024,
             // A table costs each replica some syncs: not worth it for a few rows.
             bulk_bytes_min: 512 * 1024,
+            sweep_in_turns_bytes: 128 * 1024 * 1024,
         }
     }
 }

@@ -28,7 +28,7 @@ const DIR: &str = "tables";
 const UNFINISHED: &str = "unfinished";
 const STAGED: &str = "staged-";
 /// Larger tables come while no client is at work, and there it is quicker if the leader and its followers write at the same time.
-const STAGED_BYTES_MAX: usize = 2 * 1024 * 1024;
+pub(crate) const STAGED_BYTES_MAX: usize = 2 * 1024 * 1024;
 const SUFFIX: &str = ".sst";
 /// Past the cache, disks take whole sectors only, from memory that begins at a multiple of their size. Few have larger ones.
 const SECTOR_BYTES: usize = 4096;
@@ -339,6 +339,21 @@ mod tests {
         assert!(files().is_empty());
         write(&tables, |batch| batch.put(key(4), other.clone()));
         assert_eq!(tables.get(&key(4)).expect("reads"), Some(other));
+    }
+
+    #[test]
+    fn a_table_that_cannot_be_staged_is_left_to_the_writer() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let place = TablesPlace::default();
+        let tables = Tables::open(dir.path(), true, &place, |_| Ok(false)).expect("opens");
+        fs::remove_dir(dir.path().join(DIR)).expect("it is empty");
+        let table = place.stage(Bytes::from(vec![1; 100]), Way::Gentle);
+        let mut batch = WriteBatch::default();
+        batch.put(key(1), table.clone());
+        tables.take(&mut batch).expect_err("the entry must not be acknowledged");
+        fs::create_dir(dir.path().join(DIR)).expect("a sound disk");
+        write(&tables, |batch| batch.put(key(1), table));
+        assert_eq!(tables.get(&key(1)).expect("reads"), Some(vec![1; 100].into()));
     }
 
     #[test]

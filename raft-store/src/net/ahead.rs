@@ -23,63 +23,64 @@ use flotilla_proto::raft_v1 as pb;
 use flotilla_types::MemberId;
 use openraft::base::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
 use super::link::Link;
 use crate::blocking::aside;
 use crate::disk::Disk;
+use crate::log::tables::STAGED_BYTES_MAX;
 
-/// The largest table that goes ahead.
-pub(crate) const TABLE_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// How long a member may take for one.
+/// How long a member may take for a table.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// One that has failed gets its tables with their entries for so long: who is away must not slow down every piece of a move.
 const SHUNNED: Duration = Duration::from_secs(10);
 /// How many a replica holds, and for how long: the leader may be gone.
 const HELD_MAX: usize = 16;
 const HOLD: Duration = Duration::from_secs(10);
+/// How many it writes at a time. Each takes a thread, also after its leader has given up on a disk that hangs.
+const WRITING_MAX: usize = 4;
 
 /// What a leader has sent ahead.
 #[derive(Default)]
-pub(crate) struct Ahead {
+pub(crate) struct Sent {
     /// Who holds which table under what number.
-    sent: Mutex<Vec<(MemberId, Bytes, u64)>>,
+    tables: Mutex<Vec<(MemberId, Bytes, u64)>>,
     failed: Mutex<BTreeMap<MemberId, Instant>>,
 }
 
 /// One table that a member holds. Once this is dropped, it is sent again with its entry.
-pub(crate) struct Receipt(Arc<Ahead>, MemberId, u64);
+pub(crate) struct Receipt(Arc<Sent>, MemberId, u64);
 
 impl Drop for Receipt {
     fn drop(&mut self) {
-        self.0.sent.lock().retain(|(member, _, number)| (*member, *number) != (self.1, self.2));
+        self.0.tables.lock().retain(|(member, _, number)| (*member, *number) != (self.1, self.2));
     }
 }
 
 /// Writes a table on this node, ahead of its entry, and gives the same. If that fails the log's writer does it.
 pub(crate) async fn write(disk: &Arc<dyn Disk>, table: Bytes) -> Bytes {
     let (disk, same) = (disk.clone(), table.clone());
-    // It keeps its priority: there is little to compute, and the file system's locks are everybody's. The copy lets go of the message
-    // around the table, which may be far longer.
-    aside(move || disk.stage_table_gently(Bytes::copy_from_slice(&same))).await.unwrap_or(table)
+    // It keeps its priority: there is little to compute, and the file system's locks are everybody's.
+    aside(move || disk.stage_table_gently(same)).await.unwrap_or(table)
 }
 
 /// Hands a table to a member; none: it will come with its entry.
 pub(crate) async fn send(link: &Link, table: &Bytes) -> Option<Receipt> {
     let ahead = &link.links.ahead;
     ahead.failed.lock().retain(|_, since| since.elapsed() < SHUNNED);
-    if table.len() > TABLE_BYTES_MAX || ahead.failed.lock().contains_key(&link.to) {
+    if table.len() > STAGED_BYTES_MAX || ahead.failed.lock().contains_key(&link.to) {
         return None;
     }
     match ask_to_hold(link, table.clone()).await {
         Ok(number) => {
-            ahead.sent.lock().push((link.to, table.clone(), number));
+            ahead.tables.lock().push((link.to, table.clone(), number));
             Some(Receipt(ahead.clone(), link.to, number))
         }
         Err(status) => {
             let (replica, why) = (link.route().to, status.message());
-            tracing::debug!(%replica, why, "it gets tables with their entries for a while");
+            tracing::info!(%replica, why, "it gets tables with their entries for a while");
             ahead.failed.lock().insert(link.to, Instant::now());
             None
         }
@@ -94,11 +95,11 @@ async fn ask_to_hold(link: &Link, table: Bytes) -> Result<u64, Status> {
     Ok(answer?.into_inner().number)
 }
 
-impl Ahead {
+impl Sent {
     /// Puts numbers in the place of the tables that `member` holds.
     pub fn leave_out(&self, member: MemberId, request: &mut pb::AppendRequest) {
         for entry in request.entries.iter_mut().filter(|entry| !entry.table.is_empty()) {
-            let mut sent = self.sent.lock();
+            let mut sent = self.tables.lock();
             if let Some(at) = sent.iter().position(|(to, table, _)| *to == member && *table == entry.table) {
                 (entry.table, entry.held_table) = (Bytes::new(), Some(sent.swap_remove(at).2));
             }
@@ -107,8 +108,16 @@ impl Ahead {
 }
 
 /// What a follower holds.
-#[derive(Default)]
-pub(crate) struct Held(Mutex<Holding>);
+pub(crate) struct Held {
+    holding: Mutex<Holding>,
+    writing: Arc<Semaphore>,
+}
+
+impl Default for Held {
+    fn default() -> Self {
+        Self { holding: Mutex::default(), writing: Arc::new(Semaphore::new(WRITING_MAX)) }
+    }
+}
 
 #[derive(Default)]
 struct Holding {
@@ -119,9 +128,20 @@ struct Holding {
 }
 
 impl Held {
+    /// As [`write()`], for a table from the wire. None: too many are being written.
+    pub async fn write(&self, disk: &Arc<dyn Disk>, table: Bytes) -> Option<Bytes> {
+        let (room, disk) = (self.writing.clone().try_acquire_owned().ok()?, disk.clone());
+        aside(move || {
+            let _room = room;
+            // The copy lets go of the message around the table, which may be far longer.
+            disk.stage_table_gently(Bytes::copy_from_slice(&table))
+        })
+        .await
+    }
+
     /// Holds a table under a number that no earlier life of this replica has given out.
     pub fn put(self: &Arc<Self>, spawner: &Spawner, number: u64, table: Bytes) {
-        let mut held = self.0.lock();
+        let mut held = self.holding.lock();
         held.tables.push_back((number, table, Instant::now() + HOLD));
         if held.tables.len() > HELD_MAX {
             held.tables.pop_front();
@@ -138,7 +158,7 @@ impl Held {
 
     /// Lets go of those whose time is over, and says when the next one's is.
     fn expire(&self) -> Option<Instant> {
-        let mut held = self.0.lock();
+        let mut held = self.holding.lock();
         held.tables.retain(|(.., until)| *until > Instant::now());
         held.is_watched = !held.tables.is_empty();
         held.tables.front().map(|(.., until)| *until)
@@ -146,7 +166,7 @@ impl Held {
 
     /// The table is held no longer.
     pub fn take(&self, number: u64) -> Option<Bytes> {
-        let mut held = self.0.lock();
+        let mut held = self.holding.lock();
         let at = held.tables.iter().position(|(known, ..)| *known == number)?;
         held.tables.remove(at).map(|(_, table, _)| table)
     }
@@ -154,13 +174,58 @@ impl Held {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+    use std::path::Path;
+
+    use flotilla_types::EngineError;
+    use futures::FutureExt;
+
     use super::*;
+    use crate::data::engine::DataEngine;
+    use crate::log::engine::LogEngine;
+
+    /// Writes nothing while it is locked.
+    #[derive(Default)]
+    struct Hanging(tokio::sync::Mutex<()>);
+
+    impl Disk for Hanging {
+        fn open_log(&self, _: &Path) -> io::Result<Arc<dyn LogEngine>> {
+            unreachable!("only tables are written")
+        }
+
+        fn open_data(&self, _: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
+            unreachable!("only tables are written")
+        }
+
+        fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
+            self.open_data(dir)
+        }
+
+        fn stage_table(&self, table: Bytes) -> Bytes {
+            drop(self.0.blocking_lock());
+            table
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_disk_that_hangs_takes_few_threads_although_leaders_give_up() {
+        let (held, hanging) = (Held::default(), Arc::new(Hanging::default()));
+        let (disk, hung): (Arc<dyn Disk>, _) = (hanging.clone(), hanging.0.lock().await);
+        let write = || held.write(&disk, "table".into());
+        for _ in 0..WRITING_MAX {
+            assert_eq!(write().now_or_never(), None, "it waits for the disk");
+        }
+        assert_eq!(write().now_or_never(), Some(None), "refused at once");
+        drop(hung);
+        drop(held.writing.acquire_many(WRITING_MAX as u32).await);
+        assert_eq!(write().await, Some("table".into()));
+    }
 
     #[test]
     fn only_who_holds_a_table_is_given_its_number_and_only_once() {
-        let (ahead, one, other) = (Arc::new(Ahead::default()), MemberId(1), MemberId(2));
+        let (ahead, one, other) = (Arc::new(Sent::default()), MemberId(1), MemberId(2));
         let hold = |table: &'static str, number| {
-            ahead.sent.lock().push((one, table.into(), number));
+            ahead.tables.lock().push((one, table.into(), number));
             Receipt(ahead.clone(), one, number)
         };
         let sent = |to, table: &'static str| {

@@ -26,7 +26,7 @@ use crate::convert;
 use crate::data::state_machine::StateMachine;
 use crate::data::view::Replica;
 use crate::log::replica::next;
-use crate::net::ahead::{self, Held};
+use crate::net::ahead::Held;
 use crate::net::followers::follows;
 use crate::raft_types::{C, Runtime};
 
@@ -39,7 +39,7 @@ pub(crate) trait Handler: Send + Sync {
     ) -> BoxStream<'static, Result<pb::AppendReply, Status>>;
 
     /// Writes a table whose entry is to come, and gives the number by which that may name it.
-    async fn hold_table(&self, table: Bytes) -> u64;
+    async fn hold_table(&self, table: Bytes) -> Result<u64, Status>;
 
     /// Gives the entries the tables that they name, and writes those that they bring: only this group waits for that.
     fn place_tables(&self, request: &mut pb::AppendRequest);
@@ -174,13 +174,15 @@ impl<M: Machine> Handler for GroupHandler<M> {
         replies.take_until(self.stop.clone().cancelled_owned()).boxed()
     }
 
-    async fn hold_table(&self, table: Bytes) -> u64 {
-        let table = ahead::write(self.replica.dir.disk(), table).await;
+    async fn hold_table(&self, table: Bytes) -> Result<u64, Status> {
+        let busy =
+            || Status::resource_exhausted("earlier tables are still being written: send it with its entry");
+        let table = self.held.write(self.replica.dir.disk(), table).await.ok_or_else(busy)?;
         let number = self.random.next_u64();
         if !self.replica.faults.fires(site::FORGOTTEN_TABLE) {
             self.held.put(&self.spawner, number, table);
         }
-        number
+        Ok(number)
     }
 
     fn place_tables(&self, request: &mut pb::AppendRequest) {

@@ -15,13 +15,13 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::ahead::TABLE_BYTES_MAX;
 use super::handler::Handler;
 use super::hearing::Hearing;
 use super::link::RAFT_MESSAGE_BYTES_MAX;
 use crate::convert::{self, Route};
 use crate::group::Group;
 use crate::ids::ReplicaId;
+use crate::log::tables::STAGED_BYTES_MAX;
 use crate::raft_types::C;
 
 /// The service `flotilla.raft.v1.RaftService` of one node: all its groups behind one port. Cheap to clone.
@@ -171,13 +171,13 @@ impl RaftService for RaftServer {
     ) -> Result<Response<pb::HoldTableReply>, Status> {
         let pb::HoldTableRequest { route, table } = request.into_inner();
         let (handler, _) = self.find(route)?;
-        if !(1..=TABLE_BYTES_MAX).contains(&table.len()) {
+        if !(1..=STAGED_BYTES_MAX).contains(&table.len()) {
             let bytes = table.len();
             return Err(Status::invalid_argument(format!(
-                "a table of {bytes} bytes is not held, only one of 1 to {TABLE_BYTES_MAX}: send it with its entry"
+                "a table of {bytes} bytes is not held, only one of 1 to {STAGED_BYTES_MAX}: send it with its entry"
             )));
         }
-        Ok(Response::new(pb::HoldTableReply { number: handler.hold_table(table).await }))
+        Ok(Response::new(pb::HoldTableReply { number: handler.hold_table(table).await? }))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
