@@ -17,8 +17,10 @@ use tokio::time::{Instant, sleep_until};
 const ROUNDS_FREE: u32 = 1;
 /// Each further one halves the speed, so often at most: down to a thirty-second.
 const HALVINGS_MAX: u32 = 5;
-/// The longest that one write waits.
-const WAIT_MAX: Duration = Duration::from_millis(50);
+/// The longest that one write waits at first. A thousand writers still make 20 000 writes a second so...
+const WAIT_FIRST: Duration = Duration::from_millis(50);
+/// ... so it doubles with each halving, up to this. Clients look for another leader after 300 ms of silence.
+const WAIT_MAX: Duration = Duration::from_millis(200);
 /// Writers may be so far behind their turns and still have them.
 const SLACK: Duration = Duration::from_millis(5);
 /// Without a further piece, writers run free again after this: the move may have ended, or nobody drives it.
@@ -32,6 +34,7 @@ struct Hold {
     /// How fast they were before anybody slowed them, in writes a second.
     free_rate: f64,
     rate: f64,
+    wait_max: Duration,
     until: Instant,
     free_at: Instant,
     waited: Duration,
@@ -50,14 +53,22 @@ impl Brake {
         }
         let now = Instant::now();
         let mut holds = self.0.lock();
-        let fresh =
-            || Hold { config, free_rate: rate, rate, until: now, free_at: now, waited: Duration::ZERO };
+        let fresh = || Hold {
+            config,
+            free_rate: rate,
+            rate,
+            wait_max: WAIT_FIRST,
+            until: now,
+            free_at: now,
+            waited: Duration::ZERO,
+        };
         let hold = holds.entry((gid, shard)).or_insert_with(fresh);
         if hold.config != config {
             *hold = fresh();
         }
         let halvings = (rounds - ROUNDS_FREE).min(HALVINGS_MAX);
         hold.rate = (hold.free_rate / f64::from(1 << halvings)).max(RATE_MIN);
+        hold.wait_max = (WAIT_FIRST * (1 << (halvings - 1))).min(WAIT_MAX);
         hold.until = now + HOLD;
     }
 
@@ -83,7 +94,7 @@ impl Brake {
                 return;
             }
             // What a timer overslept is made good.
-            let free = hold.free_at.max(now.checked_sub(SLACK).unwrap_or(now)).min(now + WAIT_MAX);
+            let free = hold.free_at.max(now.checked_sub(SLACK).unwrap_or(now)).min(now + hold.wait_max);
             hold.free_at = free + Duration::from_secs_f64(1.0 / hold.rate);
             let turn = free.max(now);
             // Timers know no less than a millisecond: what is shorter adds up until it is one.
@@ -151,15 +162,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_write_waits_longer_than_the_bound() {
-        let brake = Brake::default();
-        brake.round(AT.0, AT.1, AT.2, ROUNDS_FREE + 100, 10_000.0);
-        let waits = (0..1000).map(|_| async {
-            let start = Instant::now();
-            brake.wait(AT.0, AT.1).await;
-            start.elapsed()
-        });
-        let longest = futures::future::join_all(waits).await.into_iter().max().unwrap_or_default();
-        assert!(longest <= WAIT_MAX + Duration::from_millis(1), "{longest:?}");
+    async fn many_writers_are_slowed_too_but_no_write_waits_longer_than_the_bound() {
+        for (halvings, bound_ms) in [(1, 50), (2, 100), (3, 200), (100, 200)] {
+            let brake = Brake::default();
+            brake.round(AT.0, AT.1, AT.2, ROUNDS_FREE + halvings, 10_000.0);
+            let waits = (0..1000).map(|_| async {
+                let start = Instant::now();
+                brake.wait(AT.0, AT.1).await;
+                start.elapsed().as_millis()
+            });
+            let longest = futures::future::join_all(waits).await.into_iter().max().unwrap_or_default();
+            assert!((bound_ms..=bound_ms + 1).contains(&longest), "{longest} ms after {halvings} halvings");
+        }
     }
 }

@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::TransferPhase;
+use flotilla_proto::kv_v1::{TransferCursor, TransferPhase};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -26,6 +26,8 @@ use crate::topology::Topology;
 const BUSY_ROWS_BYTES: usize = 1024 * 1024;
 /// The same for sessions and changes, which are applied one by one.
 const BUSY_CHUNK_BYTES: usize = 256 * 1024;
+/// The same for a copy that does not keep up. Each piece queues behind the writers, at both owners: small ones would be mostly waiting.
+const BEHIND_CHUNK_BYTES: usize = 1024 * 1024;
 /// How large one is after one that was slow: it must come before the old owner is given up as silent.
 const CAREFUL_CHUNK_BYTES: usize = 1024 * 1024;
 /// What took no longer, from the question to the commit, may be followed by one that is so many times as large.
@@ -165,13 +167,15 @@ impl Pace {
     /// About how large the next piece may be, after one of so many bytes that took so long.
     pub fn chunk_bytes(
         &self,
-        phase: TransferPhase,
+        cursor: &TransferCursor,
         busy: bool,
         last: Option<(usize, Duration)>,
         usual: usize,
     ) -> usize {
         usual.min(match last {
-            _ if busy && phase == TransferPhase::Rows => BUSY_ROWS_BYTES,
+            _ if busy && cursor.phase() == TransferPhase::Rows => BUSY_ROWS_BYTES,
+            // A round has failed to shrink, or the shard is sealed.
+            _ if busy && cursor.rounds > 1 => BEHIND_CHUNK_BYTES,
             _ if busy => BUSY_CHUNK_BYTES,
             Some((bytes, took)) if took <= QUICK => bytes.saturating_mul(GROWTH),
             _ => CAREFUL_CHUNK_BYTES,
@@ -206,6 +210,20 @@ mod tests {
 
     async fn is_waiting(turn: Pin<&mut impl Future<Output = Option<Slot>>>) -> bool {
         timeout(Duration::from_millis(100), turn).await.is_err()
+    }
+
+    #[tokio::test]
+    async fn pieces_of_changes_are_small_beside_clients_until_the_copy_falls_behind() {
+        let (dir, topology) = topology("sizes");
+        let pace = Pace::new(topology, Loads::default(), 1, 0);
+        let bytes = |rounds, usual| {
+            let cursor = TransferCursor { phase: TransferPhase::Delta.into(), rounds, ..Default::default() };
+            pace.chunk_bytes(&cursor, true, None, usual)
+        };
+        let sizes = [1, 2, u32::MAX].map(|rounds| bytes(rounds, usize::MAX));
+        assert_eq!(sizes, [BUSY_CHUNK_BYTES, BEHIND_CHUNK_BYTES, BEHIND_CHUNK_BYTES]);
+        assert_eq!(bytes(2, 100), 100, "never more than the node's setting");
+        std::fs::remove_dir_all(&dir).expect("own directory");
     }
 
     #[tokio::test(start_paused = true)]

@@ -152,7 +152,7 @@ impl Inner {
         if let Some(rest) = self.pieces.rest(shard, cursor.phase()) {
             self.pace.rest(rest).await;
         }
-        let bytes = self.pace.chunk_bytes(cursor.phase(), busy, last, self.chunk_bytes);
+        let bytes = self.pace.chunk_bytes(cursor, busy, last, self.chunk_bytes);
         self.pieces.begin(shard, bytes);
         bytes
     }
