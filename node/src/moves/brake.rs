@@ -3,7 +3,7 @@
 //! The new owner copies what changed, and meanwhile more changes. As a rule each round of that is smaller than the one before, however
 //! many pieces it takes, and nobody is slowed. Where it is not, the shard's writers are held to a part of their speed at the old owner's
 //! leader, less with each further such round, until what remains fits into the pause. No write waits longer than `WAIT_MAX`, nothing is
-//! refused, and other shards are not touched.
+//! refused, and writes to other shards are not held.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,8 +84,8 @@ impl Brake {
         self.0.lock().get(&(gid, shard)).is_some_and(|hold| hold.until > Instant::now())
     }
 
-    /// Waits for a write's turn, if its shard's writers are slowed.
-    pub async fn wait(&self, gid: GroupId, shard: ShardId) {
+    /// Waits for a write's turn, if its shard's writers are slowed; half of the time until its `deadline` is left to it in any case.
+    pub async fn wait(&self, gid: GroupId, shard: ShardId, deadline: Instant) {
         let turn = {
             let mut holds = self.0.lock();
             let Some(hold) = holds.get_mut(&(gid, shard)) else { return };
@@ -96,7 +96,7 @@ impl Brake {
             // What a timer overslept is made good.
             let free = hold.free_at.max(now.checked_sub(SLACK).unwrap_or(now)).min(now + hold.wait_max);
             hold.free_at = free + Duration::from_secs_f64(1.0 / hold.rate);
-            let turn = free.max(now);
+            let turn = free.clamp(now, now + deadline.saturating_duration_since(now) / 2);
             // Timers know no less than a millisecond: what is shorter adds up until it is one.
             if turn - now < Duration::from_millis(1) {
                 return;
@@ -129,7 +129,7 @@ mod tests {
     async fn hundred_writes(brake: &Brake) -> u128 {
         let start = Instant::now();
         for _ in 0..100 {
-            brake.wait(AT.0, AT.1).await;
+            brake.wait(AT.0, AT.1, Instant::now() + HOLD).await;
         }
         start.elapsed().as_millis()
     }
@@ -147,7 +147,7 @@ mod tests {
         let quarter = hundred_writes(&brake).await;
         assert!((35..=45).contains(&quarter), "at a quarter: {quarter} ms");
         let other = Instant::now();
-        brake.wait(AT.0, ShardId(9)).await;
+        brake.wait(AT.0, ShardId(9), other + HOLD).await;
         assert_eq!(other.elapsed(), Duration::ZERO, "other shards are not touched");
         // What is reported is what was waited for, without what a timer oversleeps.
         let said = brake.of(AT.0)[0].2.as_millis();
@@ -163,12 +163,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_writers_are_slowed_too_but_no_write_waits_longer_than_the_bound() {
-        for (halvings, bound_ms) in [(1, 50), (2, 100), (3, 200), (100, 200)] {
+        for (halvings, timeout_ms, bound_ms) in [(1, 999, 50), (2, 999, 100), (100, 999, 200), (100, 150, 75)]
+        {
             let brake = Brake::default();
             brake.round(AT.0, AT.1, AT.2, ROUNDS_FREE + halvings, 10_000.0);
             let waits = (0..1000).map(|_| async {
                 let start = Instant::now();
-                brake.wait(AT.0, AT.1).await;
+                brake.wait(AT.0, AT.1, start + Duration::from_millis(timeout_ms)).await;
                 start.elapsed().as_millis()
             });
             let longest = futures::future::join_all(waits).await.into_iter().max().unwrap_or_default();

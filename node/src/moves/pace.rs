@@ -175,11 +175,18 @@ impl Pace {
         usual.min(match last {
             _ if busy && cursor.phase() == TransferPhase::Rows => BUSY_ROWS_BYTES,
             // A round has failed to shrink, or the shard is sealed.
-            _ if busy && cursor.rounds > 1 => BEHIND_CHUNK_BYTES,
+            _ if busy && cursor.rounds > 1 => self.behind_chunk_bytes(),
             _ if busy => BUSY_CHUNK_BYTES,
             Some((bytes, took)) if took <= QUICK => bytes.saturating_mul(GROWTH),
             _ => CAREFUL_CHUNK_BYTES,
         })
+    }
+
+    // Under a speed limit each move is to ask twice a second: the old owner slows its writers only while it is asked.
+    fn behind_chunk_bytes(&self) -> usize {
+        let Limits { moves, bytes_per_second } = self.limits();
+        let allowed = usize::try_from(bytes_per_second).ok().filter(|bytes| *bytes > 0).unwrap_or(usize::MAX);
+        (allowed / moves / 2).clamp(BUSY_CHUNK_BYTES, BEHIND_CHUNK_BYTES)
     }
 
     /// Rests so long, up to a bound: clients come first.
@@ -215,14 +222,15 @@ mod tests {
     #[tokio::test]
     async fn pieces_of_changes_are_small_beside_clients_until_the_copy_falls_behind() {
         let (dir, topology) = topology("sizes");
-        let pace = Pace::new(topology, Loads::default(), 1, 0);
-        let bytes = |rounds, usual| {
+        let bytes = |rounds, limit, usual| {
             let cursor = TransferCursor { phase: TransferPhase::Delta.into(), rounds, ..Default::default() };
-            pace.chunk_bytes(&cursor, true, None, usual)
+            Pace::new(topology.clone(), Loads::default(), 2, limit).chunk_bytes(&cursor, true, None, usual)
         };
-        let sizes = [1, 2, u32::MAX].map(|rounds| bytes(rounds, usize::MAX));
+        let sizes = [1, 2, u32::MAX].map(|rounds| bytes(rounds, 0, usize::MAX));
         assert_eq!(sizes, [BUSY_CHUNK_BYTES, BEHIND_CHUNK_BYTES, BEHIND_CHUNK_BYTES]);
-        assert_eq!(bytes(2, 100), 100, "never more than the node's setting");
+        let limited = [1000, 2_000_000, u64::MAX].map(|limit| bytes(2, limit, usize::MAX));
+        assert_eq!(limited, [BUSY_CHUNK_BYTES, 500_000, BEHIND_CHUNK_BYTES]);
+        assert_eq!(bytes(2, 0, 100), 100, "never more than the node's setting");
         std::fs::remove_dir_all(&dir).expect("own directory");
     }
 

@@ -166,6 +166,9 @@ impl Commands {
         let mut seen = Seen::default();
         let writes = !matches!(request.op.as_ref().and_then(|op| op.kind.as_ref()), Some(OpKind::Get(_)));
         let landings = &self.replicas.node().landings;
+        if writes {
+            self.replicas.node().brake.wait(group.id().gid, shard, deadline).await;
+        }
         loop {
             let reply = self.attempt(group, shard, request).await;
             let again = match reply.code() {
@@ -202,7 +205,6 @@ impl Commands {
     }
 
     async fn write(&self, group: &Group<ShardKv>, shard: ShardId, request: &CommandRequest) -> Reply {
-        self.replicas.node().brake.wait(group.id().gid, shard).await;
         if let Some(refusal) = self.unserved(group, shard, request) {
             return refusal;
         }

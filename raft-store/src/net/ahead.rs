@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
 use super::link::Link;
-use crate::blocking::aside;
+use crate::blocking::{aside, blocking};
 use crate::disk::Disk;
 use crate::log::tables::STAGED_BYTES_MAX;
 
@@ -40,7 +40,7 @@ const SHUNNED: Duration = Duration::from_secs(10);
 const HELD_MAX: usize = 16;
 const HOLD: Duration = Duration::from_secs(10);
 /// How many it writes at a time. Each takes a thread, also after its leader has given up on a disk that hangs.
-const WRITING_MAX: usize = 4;
+const WRITING_MAX: usize = HELD_MAX;
 
 /// What a leader has sent ahead.
 #[derive(Default)]
@@ -139,6 +139,12 @@ impl Held {
         .await
     }
 
+    /// Writes a table that came with its entry, and gives the same. While too many are being written it is left to the log's writer.
+    pub fn write_now(&self, disk: &Arc<dyn Disk>, table: Bytes) -> Bytes {
+        let Ok(_room) = self.writing.try_acquire() else { return table };
+        blocking(|| disk.stage_table(table))
+    }
+
     /// Holds a table under a number that no earlier life of this replica has given out.
     pub fn put(self: &Arc<Self>, spawner: &Spawner, number: u64, table: Bytes) {
         let mut held = self.holding.lock();
@@ -216,6 +222,7 @@ mod tests {
             assert_eq!(write().now_or_never(), None, "it waits for the disk");
         }
         assert_eq!(write().now_or_never(), Some(None), "refused at once");
+        assert_eq!(held.write_now(&disk, "table".into()), "table", "not written");
         drop(hung);
         drop(held.writing.acquire_many(WRITING_MAX as u32).await);
         assert_eq!(write().await, Some("table".into()));

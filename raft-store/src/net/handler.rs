@@ -191,7 +191,7 @@ impl<M: Machine> Handler for GroupHandler<M> {
                 (entry.table, entry.held_table) = (table, None);
                 self.replica.faults.seen(mark::TABLE_CAME_AHEAD);
             } else if !entry.table.is_empty() {
-                entry.table = blocking(|| self.replica.dir.disk().stage_table(entry.table.clone()));
+                entry.table = self.held.write_now(self.replica.dir.disk(), entry.table.clone());
             }
         }
     }
