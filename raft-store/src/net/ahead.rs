@@ -44,14 +44,14 @@ const WRITING_MAX: usize = HELD_MAX;
 
 /// What a leader has sent ahead.
 #[derive(Default)]
-pub(crate) struct Sent {
+pub(crate) struct Receipts {
     /// Who holds which table under what number.
     tables: Mutex<Vec<(MemberId, Bytes, u64)>>,
     failed: Mutex<BTreeMap<MemberId, Instant>>,
 }
 
 /// One table that a member holds. Once this is dropped, it is sent again with its entry.
-pub(crate) struct Receipt(Arc<Sent>, MemberId, u64);
+pub(crate) struct Receipt(Arc<Receipts>, MemberId, u64);
 
 impl Drop for Receipt {
     fn drop(&mut self) {
@@ -95,7 +95,7 @@ async fn ask_to_hold(link: &Link, table: Bytes) -> Result<u64, Status> {
     Ok(answer?.into_inner().number)
 }
 
-impl Sent {
+impl Receipts {
     /// Puts numbers in the place of the tables that `member` holds.
     pub fn leave_out(&self, member: MemberId, request: &mut pb::AppendRequest) {
         for entry in request.entries.iter_mut().filter(|entry| !entry.table.is_empty()) {
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn only_who_holds_a_table_is_given_its_number_and_only_once() {
-        let (ahead, one, other) = (Arc::new(Sent::default()), MemberId(1), MemberId(2));
+        let (ahead, one, other) = (Arc::new(Receipts::default()), MemberId(1), MemberId(2));
         let hold = |table: &'static str, number| {
             ahead.tables.lock().push((one, table.into(), number));
             Receipt(ahead.clone(), one, number)

@@ -24,7 +24,7 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::ahead::Sent;
+use super::ahead::Receipts;
 use super::clocks::Clocks;
 use super::exchange::Ways;
 use super::followers::{Followers, follows};
@@ -72,7 +72,7 @@ pub(crate) struct Links {
     /// Where to note who gets a snapshot.
     pub laggards: Arc<Laggards>,
     /// Which tables the others have before their entries.
-    pub ahead: Arc<Sent>,
+    pub ahead: Arc<Receipts>,
     pub faults: Faults,
 }
 
