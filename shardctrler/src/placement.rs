@@ -119,19 +119,22 @@ pub fn balance(
     let has_room = |record: &&NodeRecord| is_well(record.node) && load(record.node) + 2 <= most;
     let mut takers: Vec<&NodeRecord> = directory.nodes.iter().filter(has_room).collect();
     takers.sort_by_key(|record| (load(record.node), record.node));
+    let free = |group: &&GroupRecord| {
+        group.gid != 0
+            && group.state() == GroupState::Live
+            && group.change.is_none()
+            && group.replicas.iter().all(|one| view.health_in(group, one.node) == Health::Alive)
+    };
+    let replicas =
+        || view.groups().filter(free).flat_map(|group| group.replicas.iter().map(move |one| (group, one)));
+    // Where zones differ in size, many nodes have room for ever. The first of a zone has most: only what it could take is looked at again.
+    let mut for_zone: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     takers.into_iter().find_map(|to| {
-        let free = |group: &&GroupRecord| {
-            group.gid != 0
-                && group.state() == GroupState::Live
-                && group.change.is_none()
-                && !group.is_on(to.node)
-                && group.replicas.iter().all(|one| view.health_in(group, one.node) == Health::Alive)
-        };
-        let replicas =
-            view.groups().filter(free).flat_map(|group| group.replicas.iter().map(move |one| (group, one)));
-        let worth = replicas.filter(|(group, replica)| {
-            load(replica.node) >= load(to.node) + 2 && view.is_as_apart(group, replica, to)
+        let is_fuller = |replica: &Replica| load(replica.node) >= load(to.node) + 2;
+        let fit = for_zone.entry(&to.zone).or_insert_with(|| {
+            replicas().filter(|(group, one)| is_fuller(one) && view.is_as_apart(group, one, to)).collect()
         });
+        let worth = fit.iter().copied().filter(|(group, one)| is_fuller(one) && !group.is_on(to.node));
         let best = |(group, replica): &(&GroupRecord, &Replica)| {
             (load(replica.node), !leads(group, replica.node), Reverse((group.gid, replica.node)))
         };

@@ -99,7 +99,11 @@ proptest! {
             let reason = match change.cause() {
                 Cause::Lost => health[&change.remove] == Health::Lost,
                 Cause::Drain => directory.node(change.remove).expect("known").drained,
-                Cause::Zone => true,
+                Cause::Zone => {
+                    let mut after = directory.clone();
+                    carry_out(&mut after, change);
+                    clashes(&after, after.group(change.gid).expect("known")) < clashes(&directory, group)
+                }
                 _ => false,
             };
             prop_assert!(reason, "{:?}", change);
@@ -401,6 +405,46 @@ fn a_change_that_waits_for_a_lost_node_gets_another_or_says_so() {
 fn group(gid: u64, nodes: &[u64]) -> GroupRecord {
     let replicas = nodes.iter().copied().map(on).collect();
     GroupRecord { gid, replicas, initialised: true, ..GroupRecord::default() }
+}
+
+#[test]
+fn replicas_that_share_a_zone_part_when_there_is_another_one() {
+    let zoned = |(at, zone): (u64, &str)| NodeRecord { zone: zone.to_owned(), ..node(at) };
+    let nodes = (1..).zip(["a", "a", "b", "b", "c"]).map(zoned).collect();
+    let mut directory = Directory { nodes, groups: vec![group(1, &[1, 2, 3])], ..Directory::default() };
+    let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
+    assert_eq!(plan(&directory, &health, 2).changes, [], "nobody of the third zone is heard");
+    health.insert(5, Health::Alive);
+    let changes = plan(&directory, &health, 2).changes;
+    let said: Vec<_> = changes.iter().map(|one| (one.add, one.remove, one.cause())).collect();
+    assert_eq!(said, [(5, 2, Cause::Zone)]);
+    carry_out(&mut directory, &changes[0]);
+    directory.groups[0].change = None;
+    assert_eq!(plan(&directory, &health, 2).changes, []);
+}
+
+/// What the controller's leader asks every second, where most must be looked at to find nothing: one zone has room that nobody may use, or
+/// there is a zone too few. The bound is far above what it takes, so that a busy machine does not fail it.
+#[test]
+#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "a test may look at the clock")]
+fn a_thousand_nodes_and_groups_take_no_time() {
+    let health = (1..=1000).map(|node| (node, Health::Alive)).collect();
+    for zones in [["a", "b", "c"], ["a", "a", "b"]] {
+        let zone = |at: u64| zones[(at as usize - 1).min(400) / 200].to_owned();
+        let nodes = (1..=1000).map(|at| NodeRecord { zone: zone(at), ..node(at) }).collect();
+        let spread = |gid| group(gid, &[1 + gid % 200, 201 + gid % 200, 401 + gid % 600]);
+        let directory = Directory { nodes, groups: (1..=1000).map(spread).collect(), ..Directory::default() };
+        let first = |group: &GroupRecord| (group.gid, Led { node: group.replicas[0].node, load: Some(1) });
+        let led = directory.groups.iter().map(first).collect();
+        let start = std::time::Instant::now();
+        let changes = plan(&directory, &health, 2).changes;
+        let even = balance(&directory, &health, |_, _| false);
+        let transfers = leadership::spread(&directory, &led, &BTreeSet::new(), |_, _| true, 4);
+        let took = start.elapsed();
+        println!("zones {zones:?}: {took:?}");
+        assert_eq!((changes.len(), even.is_some(), transfers.len()), (0, zones[1] == "a", 4));
+        assert!(took.as_millis() < 1000, "with zones {zones:?} a look took {took:?}");
+    }
 }
 
 #[test]

@@ -156,7 +156,7 @@ pub struct Directory {
     /// record (bounded) so that nodes that were away still remove their replicas.
     #[prost(message, repeated, tag = "4")]
     pub groups: Vec<GroupRecord>,
-    /// Every node by id.
+    /// Every node, in the order of their ids.
     #[prost(message, repeated, tag = "5")]
     pub nodes: Vec<NodeRecord>,
     /// The cluster's settings; none: never changed.
@@ -208,7 +208,7 @@ impl Directory {
 
     /// A node.
     pub fn node(&self, node: u64) -> Option<&NodeRecord> {
-        self.nodes.iter().find(|record| record.node == node)
+        self.nodes.get(self.nodes.binary_search_by_key(&node, |record| record.node).ok()?)
     }
 }
 
