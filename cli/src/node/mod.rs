@@ -79,9 +79,6 @@ pub struct NodeArgs {
     log_json: bool,
     #[command(flatten)]
     settings: SettingFlags,
-    /// Leave the terminal: what `up` starts must not end with it
-    #[arg(long, hide = true)]
-    detached: bool,
 }
 
 impl NodeArgs {
@@ -95,11 +92,8 @@ impl NodeArgs {
 
 /// `flotilla node`.
 pub async fn run(args: NodeArgs) -> Result<()> {
-    let (detached, log_json) = (args.detached, args.log_json);
+    let log_json = args.log_json;
     let options = settings::options(args)?;
-    if detached {
-        rustix::process::setsid().context("cannot leave the terminal")?;
-    }
     log::start(log_json)?;
     let id = options.node;
     let mut signals = Signals::listen()?;

@@ -1,6 +1,7 @@
 //! One node of the cluster that `up` looks after.
 
 use std::fs::{self, OpenOptions};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
@@ -50,7 +51,6 @@ impl Member {
 }
 
 fn words(status: ExitStatus) -> String {
-    use std::os::unix::process::ExitStatusExt;
     match (status.signal(), status.code()) {
         (Some(signal), _) => format!("was killed by signal {signal}"),
         (None, Some(code)) => format!("ended with exit code {code}"),
@@ -95,13 +95,16 @@ fn command(dir: &ClusterDir, node: u32, ports: &Ports, data: &Path) -> Result<Co
     let controller = |node| format!("{node}={}", ports::of(record.base_port, node).grpc);
     let controllers: Vec<_> = (1..=record.controllers()).map(controller).collect();
     let mut command = Command::new(program);
-    command.arg("node").arg("--detached").arg("--node").arg(node.to_string());
+    command.arg("node").arg("--node").arg(node.to_string());
     command.arg("--cluster").arg(record.cluster.to_string()).arg("--dir").arg(data);
     command.arg("--listen").arg(ports.grpc.to_string()).arg("--http").arg(ports.http.to_string());
     command.arg("--controllers").arg(controllers.join(",")).arg("--shards").arg(record.shards.to_string());
     if record.stage == Stage::New && node <= record.controllers() && is_empty(data) {
         command.arg("--bootstrap");
     }
+    // Neither Ctrl-C nor the end of the terminal reaches a group of its own. Not a session of its own: Linux shares processors out by
+    // session first, so what one node does in the background would hold up the others (wiki/decisions/0020).
+    command.process_group(0);
     command.stdin(Stdio::null()).stdout(open()?).stderr(open()?);
     Ok(command)
 }

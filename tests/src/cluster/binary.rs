@@ -107,3 +107,23 @@ pub async fn run_in<S: AsRef<OsStr>>(arguments: &[S], stdin: Stdio, variables: &
         err: String::from_utf8_lossy(&output.stderr).into_owned(),
     }
 }
+
+/// A command such as `up` or `down`, in a directory.
+pub async fn local(command: &str, dir: &Path, more: &[&str]) -> Run {
+    let dir = dir.display().to_string();
+    let mut arguments = vec![command, "--dir", &dir];
+    arguments.extend(more);
+    run(&arguments).await
+}
+
+/// Stops what `up` started, also when the test fails.
+pub struct Down<'a>(pub &'a Path);
+
+impl Drop for Down<'_> {
+    fn drop(&mut self) {
+        let done = Command::new(flotilla()).arg("down").arg("--dir").arg(self.0).output();
+        if !done.is_ok_and(|output| output.status.success()) {
+            eprintln!("flotilla down --dir {} failed: its nodes may still run", self.0.display());
+        }
+    }
+}

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use flotilla_tests::cluster::binary::{Down, local};
 use flotilla_tests::cluster::{Cluster, binary, ports, turns};
 use tempfile::TempDir;
 
@@ -134,24 +135,10 @@ async fn a_full_disk_at_the_start() {
     flotilla_tests::did_not_run("a full disk: this machine lets us mount nothing");
 }
 
-/// `flotilla up` or `down` in a directory.
-async fn local(command: &str, dir: &Path, more: &[&str]) -> binary::Run {
-    let dir = dir.display().to_string();
-    let mut arguments = vec![command, "--dir", &dir];
-    arguments.extend(more);
-    binary::run(&arguments).await
-}
-
-/// Stops what `up` started, also when the test fails.
-struct Down<'a>(&'a Path);
-
-impl Drop for Down<'_> {
-    fn drop(&mut self) {
-        let done = Command::new(binary::flotilla()).arg("down").arg("--dir").arg(self.0).output();
-        if !done.is_ok_and(|output| output.status.success()) {
-            eprintln!("flotilla down --dir {} failed: its nodes may still run", self.0.display());
-        }
-    }
+fn group_and_session(pid: &str) -> (String, String) {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
+    let fields: Vec<_> = stat.rsplit(") ").next().unwrap_or_default().split(' ').collect();
+    (fields[2].to_owned(), fields[3].to_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -166,6 +153,10 @@ async fn a_second_up() {
     let down = Down(&first);
     local("up", &first, up).await.expect(0, &[&format!("127.0.0.1:{}", port + 1)]);
     binary::run(&["--endpoints", &endpoints, "put", "kept", "x"]).await.expect(0, &[]);
+    let pid = std::fs::read_to_string(first.join("node-1/pid")).expect("up wrote it");
+    let ((group, session), (_, own)) = (group_and_session(pid.trim()), group_and_session("self"));
+    assert_eq!(group, pid.trim(), "the terminal's signals would reach it");
+    assert_eq!(session, own, "its work in the background would not give way to the other nodes");
 
     // The same ports, another directory: refused by name, and nothing is left half-done.
     local("up", &second, up).await.expect(1, &[&(port + 1).to_string(), "in use", "--base-port"]);
