@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_tests::cluster::Cluster;
+use flotilla_tests::cluster::binary::{Down, local};
+use flotilla_tests::cluster::{Cluster, binary, ports, turns};
 use serde_json::Value;
 
 const NODES: &str = "1,2,3";
@@ -90,4 +91,23 @@ async fn idle_moves_are_measured_and_their_rows_read_back() {
     let lost = "{bench-move}fill-0000000007";
     cluster.flotilla(&["delete", lost]).await.expect(0, &[]);
     run("--filled").await.expect(1, &[lost, "it is not there"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarts_are_measured() {
+    let _turn = turns::take().await;
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let dir = home.path().join("cluster");
+    let base = ports::free_run(204, &[1, 2, 3, 101, 102, 103, 201, 202, 203]);
+    let _down = Down(&dir);
+    local("up", &dir, &["--base-port", &base.to_string(), "--shards", "8", "--detach"]).await.expect(0, &[]);
+    let endpoints = [1, 2, 3].map(|node| format!("127.0.0.1:{}", base + node)).join(",");
+    let place = ["bench", "restart", "--endpoints", &endpoints, "--dir", dir.to_str().expect("UTF-8")];
+    let what = ["--json", "--writers", "1", "--transfers", "2", "--rounds", "1", "--kills", "1"];
+    let report = binary::run(&[&place[..], &what].concat()).await.expect(0, &[]).json();
+    for (event, count) in [("baseline", 6.0), ("transfer", 2.0), ("restart", 3.0), ("kill", 1.0)] {
+        let gaps = ["gap_p50_ms", "gap_max_ms"].map(|field| number(&report[event], field));
+        assert!(number(&report[event], "count") == count && gaps[0] > 0.0 && gaps.is_sorted(), "{report}");
+    }
+    assert!(number(&report, "writes") > 0.0 && number(&report, "violations") == 0.0, "{report}");
 }

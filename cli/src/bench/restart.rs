@@ -23,6 +23,8 @@ const WHOLE_MAX: Duration = Duration::from_secs(60);
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long nothing is done before each fault, and how long its consequences may take to be seen.
 const PEACE: Duration = Duration::from_millis(1500);
+/// How long a leader that is moved is watched. So is the end of each peace, no longer: the longer one looks, the longer the longest gap.
+const WATCH: Duration = Duration::from_millis(500);
 
 /// What `bench restart` takes.
 #[derive(Args, Debug)]
@@ -131,8 +133,9 @@ pub async fn run(common: &Common, args: RestartArgs) -> Result<()> {
 
 impl Bench<'_> {
     async fn peace(&self) -> Gap {
+        tokio::time::sleep(PEACE.saturating_sub(WATCH)).await;
         self.gaps.open();
-        tokio::time::sleep(PEACE).await;
+        tokio::time::sleep(WATCH).await;
         self.gaps.seen()
     }
 
@@ -151,7 +154,7 @@ impl Bench<'_> {
         self.progress.say(format!("group {}: from node {leader} to node {}", group.gid, to.node));
         self.gaps.open();
         self.gaps.client().admin().transfer_leader(GroupId(group.gid), to.node).await?;
-        tokio::time::sleep(PEACE / 3).await;
+        tokio::time::sleep(WATCH).await;
         Ok(self.gaps.seen())
     }
 
