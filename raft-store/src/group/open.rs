@@ -190,7 +190,10 @@ async fn stop_when_failed<M: Machine>(raft: Raft<C, StateMachine<M>>, replica: A
             true if failure.reason.contains(TOO_OLD) => {
                 "start its node with the newer software: its disk is sound"
             }
-            true => "its rows are corrupt: wipe this node's data directory and start it again as a new disk",
+            true => {
+                "its rows are corrupt: it is replaced after node-lost-after-ms, or at once by flotilla ctl remove-replica and \
+                 add-replica; drain a node whose disk is bad"
+            }
             false => "its node opens it again",
         };
         tracing::error!(replica = %id, reason = failure.reason, next, "the rows of a replica have failed: it stops");

@@ -80,7 +80,8 @@ pub(crate) async fn send(link: &Link, table: &Bytes) -> Option<Receipt> {
         }
         Err(status) => {
             let (replica, why) = (link.route().to, status.message());
-            tracing::info!(%replica, why, "it gets tables with their entries for a while");
+            let seconds = SHUNNED.as_secs();
+            tracing::info!(%replica, why, seconds, "it gets tables with their entries for a while");
             ahead.failed.lock().insert(link.to, Instant::now());
             None
         }
@@ -91,7 +92,8 @@ async fn ask_to_hold(link: &Link, table: Bytes) -> Result<u64, Status> {
     let mut client = link.client(Lane::Bulk).map_err(|error| Status::unavailable(error.to_string()))?;
     let request = pb::HoldTableRequest { route: Some(link.route().into()), table };
     let call: BoxFuture<'static, _> = Box::pin(async move { client.hold_table(request).await });
-    let answer = timeout(PATIENCE, call).await.map_err(|_| Status::deadline_exceeded("no answer in time"))?;
+    let late = |_| Status::deadline_exceeded(format!("no answer within {PATIENCE:?}"));
+    let answer = timeout(PATIENCE, call).await.map_err(late)?;
     Ok(answer?.into_inner().number)
 }
 
