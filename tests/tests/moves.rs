@@ -157,12 +157,14 @@ async fn a_move_is_visible_while_it_goes_and_afterwards_and_its_speed_is_a_live_
     assert!(!going.ended && going.from == 1 && going.step == "rows", "{going:?}");
     assert!(going.bytes_remaining > 10_000 && going.bytes_per_second < 100_000, "{going:?}");
     scene.cluster.flotilla(&["status"]).await.expect(0, &["copying rows"]);
-    let (_, metrics) = scene.cluster.http(scene.cluster.wait_leader(2).await, "GET /metrics", "").await;
-    for (name, value) in
-        [("step", "1\n"), ("failing", "0\n"), ("remaining_bytes", ""), ("eta_milliseconds", "")]
-    {
-        let sample = format!("flotilla_move_{name}{{gid=\"2\",shard=\"{shard}\"}} {value}");
-        assert!(metrics.contains(&sample), "no {sample} in {metrics}");
+    let leader = scene.cluster.wait_leader(2).await;
+    let (_, metrics) = scene.cluster.http(leader, "GET /metrics", "").await;
+    let sample = |name: &str| format!("flotilla_move_{name}{{gid=\"2\",shard=\"{shard}\"}} ");
+    for name in ["received_bytes", "remaining_bytes", "bytes_per_second", "eta_milliseconds", "retries"] {
+        assert!(metrics.contains(&sample(name)), "no {name} in {metrics}");
+    }
+    for line in [sample("step") + "1\n", sample("failing") + "0\n"] {
+        assert!(metrics.contains(&line), "no {line} in {metrics}");
     }
     // At its old speed it would take ten seconds and more.
     let started = std::time::Instant::now();
@@ -175,6 +177,9 @@ async fn a_move_is_visible_while_it_goes_and_afterwards_and_its_speed_is_a_live_
     );
     let ended = progress(&scene.cluster.view().await, 2, shard).pop().expect("it is remembered");
     assert!(ended.ended && ended.step == "arrived" && ended.pause_ms > 0 && ended.took_ms > 0, "{ended:?}");
+    let pause = format!("{}{}\n", sample("pause_milliseconds"), ended.pause_ms);
+    let (_, metrics) = scene.cluster.http(leader, "GET /metrics", "").await;
+    assert!(metrics.contains(&pause) && !metrics.contains(&sample("step")), "{pause} in {metrics}");
     scene.cluster.flotilla(&["status"]).await.expect(0, &["last moves", "arrived"]);
     scene.cluster.flotilla(&["ctl", "settings", "moves-max=0"]).await.expect(2, &["from 1 to 1024"]);
     scene.finish(2).await;
@@ -278,5 +283,30 @@ async fn groups_are_made_equal_by_weight_when_asked_and_by_themselves() {
     .await;
     cluster.wait_settled(&client).await;
     get_all(&client, &data).await;
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_that_holds_no_more_but_is_asked_more_is_to_give_shards_away() {
+    let cluster = Cluster::builder().shards(8).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, NEAR), (2, NEAR)]).await;
+    let config = cluster.config(&client).await;
+    let of = |gid| -> Rows {
+        let each = |shard| rows(&format!("{}row-", tag_of(shard, 8)), 10, 1000);
+        shards_of(&config, gid).into_iter().flat_map(each).collect()
+    };
+    let (hot, cold) = (of(1), of(2));
+    put_all(&client, &hot).await;
+    put_all(&client, &cold).await;
+    flotilla_tests::cluster::eventually("reads weigh", Duration::from_secs(60), async || {
+        get_all(&client, &hot).await;
+        let run = cluster.flotilla(&["--json", "ctl", "rebalance", "--dry-run"]).await;
+        let plan = if run.code == 0 { run.json() } else { return Err(run.err) };
+        let ops = |at: usize| plan["groups"][at]["ops_per_s"].as_f64().unwrap_or(0.0);
+        let is_seen = ops(0) > 4.0 * ops(1) && plan["moves"][0]["from"] == 1;
+        if is_seen { Ok(()) } else { Err(plan.to_string()) }
+    })
+    .await;
     cluster.finish().await;
 }

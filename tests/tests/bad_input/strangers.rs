@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use flotilla_client::{Client, ClientOptions, Kind};
 use flotilla_proto::ctrl_v1::QueryRequest;
 use flotilla_proto::env::Environment;
+use flotilla_proto::identity::{PROTOCOL, PROTOCOL_METADATA};
 use flotilla_tests::cluster::{Cluster, binary, ports};
 use flotilla_types::ClusterId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -70,6 +71,24 @@ async fn a_request_for_another_cluster() {
         .map(drop)
         .expect_err("another cluster");
     assert_eq!(refused.kind(), Kind::WrongCluster, "{refused}");
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_of_a_newer_protocol() {
+    fn newer<T: Default>() -> Request<T> {
+        let mut request = Request::new(T::default());
+        request.metadata_mut().insert(PROTOCOL_METADATA, (PROTOCOL + 1).into());
+        request
+    }
+    let cluster = Cluster::builder().shards(4).start().await;
+    let query = cluster.ctrl(1).query(newer()).await.map(drop);
+    let pull = cluster.kv(1).get_shards_data(newer()).await.map(drop);
+    for answer in [query, pull] {
+        let status = answer.expect_err("it cannot know what is meant");
+        assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status}");
+        assert!(status.message().contains("restart this node with the newer software"), "{status}");
+    }
     cluster.finish().await;
 }
 
