@@ -15,13 +15,13 @@ mod idle;
 mod prober;
 mod report;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use flotilla_client::{Client, ClientOptions};
 use flotilla_proto::ctrl_v1::{Directory, GroupRecord};
 use flotilla_proto::env::Environment;
 use flotilla_types::{GroupId, ShardId, shard_of_key};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 pub use idle::{IdleMoveReport, measure_idle_moves};
 pub use report::MoveReport;
@@ -41,8 +41,8 @@ const FILL_VALUE_BYTES: usize = 8 * 1024;
 const KEYS_MIN: u32 = 1000;
 /// ... and at most.
 const KEYS_MAX: u32 = 10_000_000;
-/// A move that takes longer has failed.
-const MOVE_MAX: Duration = Duration::from_secs(600);
+/// A move that copies nothing for so long has failed. One that goes on may take any time: shards have any size.
+const STALL_MAX: Duration = Duration::from_secs(600);
 /// How often to look whether a move is done.
 const LOOK_INTERVAL: Duration = Duration::from_millis(2);
 /// One write may take so long.
@@ -178,22 +178,42 @@ impl Mover {
 
     /// Waits until `done`; `lacks` says what is wrong with the shard before.
     async fn until(&self, lacks: &str, done: impl Fn() -> bool) -> Result<(), BenchError> {
-        let began = Instant::now();
-        while !done() {
-            if began.elapsed() > MOVE_MAX {
-                let (shard, seconds) = (self.shard, MOVE_MAX.as_secs());
-                return Err(BenchError::Move(format!(
-                    "shard {shard} {lacks} after {seconds} s: see `flotilla status` for what holds it up"
-                )));
-            }
-            tokio::time::sleep(LOOK_INTERVAL).await;
+        if comes_true(done, || self.bytes_copied()).await {
+            return Ok(());
         }
-        Ok(())
+        let (shard, seconds) = (self.shard, STALL_MAX.as_secs());
+        Err(BenchError::Move(format!(
+            "shard {shard} {lacks}, and nothing of it was copied for {seconds} s: see `flotilla status` for what holds it up"
+        )))
+    }
+
+    /// How much of the shard its new owner has, by the replica that is furthest; 0 if none answers.
+    async fn bytes_copied(&self) -> u64 {
+        let nodes = self.client.status().await.nodes.into_iter().filter_map(|node| node.answer.ok());
+        let groups = nodes.flat_map(|node| node.replicas).filter_map(|replica| replica.group);
+        let own = groups.flat_map(|group| group.shards).filter(|shard| shard.shard == self.shard.get());
+        own.filter_map(|shard| shard.moving).map(|moving| moving.bytes_done).max().unwrap_or(0)
     }
 
     fn memory_mib(&self) -> Option<f64> {
         self.memory.as_ref().map(|(base, sampler)| sampler.since(base).memory_mib())
     }
+}
+
+/// Waits until `done`, for as long as `copied` grows. That is asked once in [`STALL_MAX`], so it disturbs no measurement.
+async fn comes_true<F: Future<Output = u64>>(done: impl Fn() -> bool, copied: impl Fn() -> F) -> bool {
+    let (mut asked, mut before) = (Instant::now(), 0);
+    while !done() {
+        if asked.elapsed() > STALL_MAX {
+            let now = copied().await;
+            if now <= before {
+                return done();
+            }
+            (asked, before) = (Instant::now(), now);
+        }
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
+    true
 }
 
 /// Millions of bytes a second.
@@ -251,4 +271,22 @@ async fn one_move(plan: &MovePlan, mover: &Mover, probers: [&Prober; 2]) -> Resu
     let peace = windows();
     tokio::time::sleep(watched).await;
     Ok(Moved { took, settled, writes, handover, peace: close(peace), during })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_move_may_take_any_time_but_not_stand_still() {
+        // It would be done after 2.5 times the bound, and copies for so long.
+        for (copies_for, ends) in [(STALL_MAX * 3, true), (STALL_MAX / 2, false), (Duration::ZERO, false)] {
+            let start = Instant::now();
+            let done = || start.elapsed() > STALL_MAX * 5 / 2;
+            let copied = || ready(start.elapsed().min(copies_for).as_secs());
+            assert_eq!(comes_true(done, copied).await, ends, "it copies for {copies_for:?}");
+        }
+    }
 }
