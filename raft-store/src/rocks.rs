@@ -59,6 +59,10 @@ const ROW_OVERHEAD: usize = 16;
 
 /// Tables reach the disk as they are written. All at once, they would hold up the syncs of the log for a fifth of a second.
 const BYTES_PER_SYNC: u64 = 1024 * 1024;
+/// So much a flush or a compaction hands to the system at a time, and so much a compaction reads ahead. A kernel may not let go of the
+/// processor while it finds pages for them, and in a virtual machine that took 5 ms for RocksDB's megabyte.
+const WRITE_BYTES: u64 = 128 * 1024;
+const READ_AHEAD_BYTES: usize = 256 * 1024;
 
 /// What every database begins with.
 pub(crate) fn common_options() -> Options {
@@ -66,6 +70,8 @@ pub(crate) fn common_options() -> Options {
     let strict = Options::default().get_options_from_string("strict_bytes_per_sync=true");
     let mut options = strict.expect("an option of RocksDB");
     options.set_bytes_per_sync(BYTES_PER_SYNC);
+    options.set_writable_file_max_buffer_size(WRITE_BYTES);
+    options.set_compaction_readahead_size(READ_AHEAD_BYTES);
     // A reader that is the last to use some tables does not remove them itself.
     options.set_avoid_unnecessary_blocking_io(true);
     options.create_if_missing(true);

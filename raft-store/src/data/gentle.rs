@@ -1,14 +1,15 @@
-//! Compactions that we ask for give way to writers: they only tidy up, and all replicas of a group begin the same one at the same moment.
-//! At full speed no majority is quick for as long as it takes to rewrite a shard.
+//! Compactions give way to writers while they have time: all replicas of a group begin the same one at about the same moment. At full
+//! speed no majority is quick for as long as it takes.
 //!
-//! RocksDB's rate limiter would slow down the compactions and flushes that writers depend on, too. A filter is told which kind it serves:
-//! ours keeps every row, and rests now and then. It does not rest while nobody writes, nor once other compactions may need its thread.
+//! RocksDB's rate limiter would slow down flushes too, and takes seconds to see that work piles up. So a filter does it, which keeps every
+//! row and rests now and then. It does not rest while nobody writes, nor once other compactions may need its thread.
 
 use std::ffi::CStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use rocksdb::DB;
 use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
@@ -24,8 +25,9 @@ const QUIET: Duration = Duration::from_secs(1);
 const BACKLOG_BYTES: usize = 256 * 1024 * 1024;
 /// Tables that are taken over mostly need no compaction, only an open file. So many of them are a backlog...
 const BACKLOG_TABLES: usize = 2048;
-/// ... and so many in level zero, where those stay that overlap others.
-const BACKLOG_LEVEL_ZERO: u64 = 32;
+/// ... and so many files in level zero: twice what starts a compaction. The level that is fullest for its size is compacted first, so the
+/// others cannot fall far behind unnoticed.
+const BACKLOG_LEVEL_ZERO: u64 = 16;
 const NAME: &CStr = c"flotilla-gentle";
 
 /// How many bytes the data databases of a node were given; wraps around. Cheap to clone.
@@ -37,13 +39,17 @@ impl Written {
         self.0.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// A database has taken a table over, and has so many files in level zero now.
-    pub fn add_table(&self, level_zero: u64) {
-        self.add(if level_zero < BACKLOG_LEVEL_ZERO {
-            BACKLOG_BYTES / BACKLOG_TABLES
-        } else {
-            BACKLOG_BYTES
-        });
+    /// A database has taken a table over.
+    pub fn add_table(&self) {
+        self.add(BACKLOG_BYTES / BACKLOG_TABLES);
+    }
+
+    /// A database has got new files. If its compactions have fallen behind, those that run now rest no more.
+    pub fn look_for_backlog(&self, db: &DB) {
+        let level_zero = db.property_int_value("rocksdb.num-files-at-level0").ok().flatten();
+        if level_zero.is_none_or(|files| files >= BACKLOG_LEVEL_ZERO) {
+            self.add(BACKLOG_BYTES);
+        }
     }
 
     fn bytes(&self) -> usize {
@@ -54,12 +60,10 @@ impl Written {
 impl CompactionFilterFactory for Written {
     type Filter = Gentle;
 
-    fn create(&mut self, context: CompactionFilterContext) -> Gentle {
+    fn create(&mut self, _: CompactionFilterContext) -> Gentle {
         let (written, now) = (self.clone(), self.bytes());
-        let may_rest = context.is_manual_compaction;
         Gentle {
             written,
-            may_rest,
             at_start: now,
             at_look: now,
             silence: QUIET,
@@ -76,7 +80,6 @@ impl CompactionFilterFactory for Written {
 /// The pace of one compaction.
 pub(crate) struct Gentle {
     written: Written,
-    may_rest: bool,
     /// What was written when it began, and when it last looked.
     at_start: usize,
     at_look: usize,
@@ -92,7 +95,7 @@ impl Gentle {
         let now = self.written.bytes();
         let silent = std::mem::replace(&mut self.at_look, now) == now;
         self.silence = if silent { self.silence + took } else { Duration::ZERO };
-        if !self.may_rest || self.silence >= QUIET || now.wrapping_sub(self.at_start) >= BACKLOG_BYTES {
+        if self.silence >= QUIET || now.wrapping_sub(self.at_start) >= BACKLOG_BYTES {
             return Duration::ZERO;
         }
         let rest = took.saturating_mul(REST_FACTOR).min(REST_MAX);
@@ -118,39 +121,62 @@ impl CompactionFilter for Gentle {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_types::{Engine, WriteBatch};
+
     use super::*;
+    use crate::data::engine::DataEngine;
+    use crate::data::memory::SharedMemory;
+    use crate::data::rocks::RocksData;
+    use crate::log::tables::TablesPlace;
 
     const TOOK: Duration = Duration::from_millis(2);
 
-    fn begin(written: &mut Written, is_manual_compaction: bool) -> Gentle {
-        written.create(CompactionFilterContext { is_full_compaction: false, is_manual_compaction })
+    fn begin(written: &mut Written) -> Gentle {
+        written.create(CompactionFilterContext { is_full_compaction: false, is_manual_compaction: false })
     }
 
     #[test]
-    fn only_what_was_asked_for_rests_and_only_for_writers() {
+    fn a_compaction_rests_only_for_writers() {
         let mut written = Written::default();
-        let (mut asked, mut needed) = (begin(&mut written, true), begin(&mut written, false));
-        assert_eq!(asked.rest(TOOK), Duration::ZERO);
+        let mut gentle = begin(&mut written);
+        assert_eq!(gentle.rest(TOOK), Duration::ZERO);
         written.add(100);
-        assert_eq!((asked.rest(TOOK), needed.rest(TOOK)), (TOOK * REST_FACTOR, Duration::ZERO));
-        assert_eq!(asked.rest(TOOK), TOOK * REST_FACTOR, "they may be waiting for the disk");
-        assert_eq!(asked.rest(QUIET), Duration::ZERO, "the writers have gone");
+        assert_eq!(gentle.rest(TOOK), TOOK * REST_FACTOR);
+        assert_eq!(gentle.rest(TOOK), TOOK * REST_FACTOR, "they may be waiting for the disk");
+        assert_eq!(gentle.rest(QUIET), Duration::ZERO, "the writers have gone");
         written.add(100);
-        assert_eq!(asked.rest(Duration::from_secs(60)), REST_MAX);
+        assert_eq!(gentle.rest(Duration::from_secs(60)), REST_MAX);
     }
 
     #[test]
     fn a_backlog_ends_the_rests_of_the_compaction_that_it_waits_for() {
         let mut written = Written::default();
-        let mut first = begin(&mut written, true);
+        let mut first = begin(&mut written);
         written.add(BACKLOG_BYTES - 1);
-        let mut second = begin(&mut written, true);
+        let mut second = begin(&mut written);
         assert_eq!(first.rest(TOOK), TOOK * REST_FACTOR);
         written.add(1);
         assert_eq!((first.rest(TOOK), second.rest(TOOK)), (Duration::ZERO, TOOK * REST_FACTOR));
-        written.add_table(BACKLOG_LEVEL_ZERO - 1);
+        (1..BACKLOG_TABLES).for_each(|_| written.add_table());
         assert_eq!(second.rest(TOOK), TOOK * REST_FACTOR);
-        written.add_table(BACKLOG_LEVEL_ZERO);
+        written.add_table();
         assert_eq!(second.rest(TOOK), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_snapshot_that_finds_level_zero_crowded_ends_the_rests() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut memory = SharedMemory::new(1 << 20, 4 << 20);
+        let data = RocksData::open(&dir.path().join("db"), &memory, &TablesPlace::default()).unwrap();
+        // So nothing is merged.
+        data.set_loading(true);
+        let mut gentle = begin(&mut memory.written);
+        for files in 1..=BACKLOG_LEVEL_ZERO {
+            let mut batch = WriteBatch::default();
+            batch.put(b"key".to_vec(), vec![7]);
+            data.write(batch).unwrap();
+            data.checkpoint(&dir.path().join(files.to_string())).unwrap();
+            assert_eq!(gentle.rest(TOOK).is_zero(), files == BACKLOG_LEVEL_ZERO, "with {files} files");
+        }
     }
 }

@@ -132,9 +132,9 @@ impl Incoming {
             self.state.lock().failure = Some(Failure::of(error));
         })?;
         self.state.lock().tables.drain(..count);
-        let level_zero = self.db.property_int_value("rocksdb.num-files-at-level0").ok().flatten();
+        self.written.look_for_backlog(&self.db);
         for _ in 0..count {
-            self.written.add_table(level_zero.unwrap_or(u64::MAX));
+            self.written.add_table();
             self.reclaimer.took_table();
         }
         Ok(())

@@ -305,7 +305,10 @@ impl DataEngine for RocksData {
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
         self.rows.settle()?;
         let checkpoint = Checkpoint::new(&self.rows.db).map_err(rocks_engine("begin a checkpoint"))?;
-        checkpoint.create_checkpoint(dir).map_err(rocks_engine("write a checkpoint"))
+        checkpoint.create_checkpoint(dir).map_err(rocks_engine("write a checkpoint"))?;
+        // Checkpoints follow the log, so about as often as a write buffer fills; and no client waits here for RocksDB's lock.
+        self.memory.written.look_for_backlog(&self.rows.db);
+        Ok(())
     }
 
     fn discard(&self, ranges: &[(Bytes, Bytes)]) -> Result<(), EngineError> {
