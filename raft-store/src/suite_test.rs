@@ -39,8 +39,8 @@ impl StoreBuilder<C, LogStore, StateMachine<Kv>, (TempDir, Arc<Store>)> for Buil
         let (replica_dir, db) = ReplicaDir::open(store.replica_path(id), store.disk.clone()).expect("data");
         let mut replica = Replica::open(id, (), replica_dir, db).expect("replica");
         replica.allows_gaps = true;
-        let log = LogStore(Arc::new(log.expect("log")));
-        Ok(((dir, store), log, StateMachine(Arc::new(replica))))
+        let log = Arc::new(log.expect("log"));
+        Ok(((dir, store), LogStore(log.clone()), StateMachine { replica: Arc::new(replica), log }))
     }
 }
 
@@ -67,9 +67,9 @@ async fn a_gap_is_neither_read_nor_applied() {
     let read: Vec<_> = log.entries_stream(0..4).await.collect().await;
     assert!(matches!(&read[..], [Err(_)]), "{read:?}");
     assert!(log.limited_get_log_entries(1, 4).await.is_err());
-    let mut replica = Arc::into_inner(machine.0).expect("the only owner");
+    let mut replica = Arc::into_inner(machine.replica).expect("the only owner");
     replica.allows_gaps = false;
-    let mut machine = StateMachine(Arc::new(replica));
+    let mut machine = StateMachine { replica: Arc::new(replica), log: machine.log };
     let apply = |indexes: &[u64]| {
         stream::iter(indexes.iter().map(|index| Ok((entry(*index), None))).collect::<Vec<_>>())
     };
@@ -100,17 +100,17 @@ async fn a_vote_is_synced_and_its_success_comes_with_the_next_entry() {
 async fn a_received_snapshot_is_checked_before_it_is_kept() {
     let (_store, _log, mut machine) = Builder { tail_bytes_max: 0 }.build().await.expect("build");
     machine.apply(stream::iter([Ok((entry(0), None))])).await.expect("apply");
-    let snapshot = machine.0.build_snapshot().expect("a snapshot");
-    machine.0.verify_snapshot(&snapshot, &CancellationToken::new()).expect("sound");
+    let snapshot = machine.replica.build_snapshot().expect("a snapshot");
+    machine.replica.verify_snapshot(&snapshot, &CancellationToken::new()).expect("sound");
     let copy = |name: &str, meta| {
-        let path = machine.0.dir.path().join(name);
+        let path = machine.replica.dir.path().join(name);
         crate::data::dir::copy_database(&crate::files::SystemFiles, snapshot.path(), &path).expect("copy");
-        StoredSnapshot { meta, guard: machine.0.dir.guard(path) }
+        StoredSnapshot { meta, guard: machine.replica.dir.guard(path) }
     };
     let other =
         copy("tmp-other", SnapshotMeta { last_log_id: Some(entry(1).log_id), ..snapshot.meta.clone() });
-    assert!(machine.0.verify_snapshot(&other, &CancellationToken::new()).is_err(), "another moment");
+    assert!(machine.replica.verify_snapshot(&other, &CancellationToken::new()).is_err(), "another moment");
     let rotten = copy("tmp-rotten", snapshot.meta.clone());
     std::fs::remove_file(rotten.path().join("CURRENT")).expect("remove");
-    assert!(machine.0.verify_snapshot(&rotten, &CancellationToken::new()).is_err(), "incomplete");
+    assert!(machine.replica.verify_snapshot(&rotten, &CancellationToken::new()).is_err(), "incomplete");
 }

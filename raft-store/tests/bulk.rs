@@ -4,7 +4,9 @@ mod common;
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use common::disk::HookedDisk;
 use common::machine::{APPEND, Answer, Command, FILL, FILL_ROW_BYTES, FILLED, Kv, PUT, Query, command};
 use common::{CLUSTER, Cluster, Node, PATIENCE, crash_image, eventually, replica, single};
 use flotilla_proto::env::Environment;
@@ -30,6 +32,11 @@ fn tables(dir: &Path) -> Vec<(PathBuf, u64)> {
     files.map(|path| (path.clone(), path.metadata().map_or(0, |file| file.nlink()))).collect()
 }
 
+fn assert_one_shared_table(dir: &Path) {
+    let tables = tables(dir);
+    assert!(matches!(tables[..], [(_, 2..)]), "the log and the rows are to share one file: {tables:?}");
+}
+
 fn count(node: &Node, prefix: &'static str) -> Result<Answer, ReadError> {
     node.group.read_local(Query::Count(prefix))
 }
@@ -49,11 +56,7 @@ async fn every_replica_has_the_rows_and_wrote_them_once() {
     for n in 1..=3 {
         cluster.caught_up(n, leader).await;
         assert_eq!(count(&cluster.nodes[&n], "a/").expect("reads"), Answer::Count(ROWS));
-        eventually("the log and the rows share a file", || {
-            tables(&cluster.dir(n)).iter().any(|(_, names)| *names > 1) || n == leader
-        })
-        .await;
-        assert_eq!(tables(&cluster.dir(n)).len(), 1);
+        assert_one_shared_table(&cluster.dir(n));
     }
     // One that was away gets them from another's log.
     let away = leader % 3 + 1;
@@ -73,6 +76,35 @@ async fn every_replica_has_the_rows_and_wrote_them_once() {
     cluster.nodes[&away].group.snapshot_now().await.expect("a snapshot");
     eventually("the tables leave the log", || tables(&cluster.dir(away)).is_empty()).await;
     assert_eq!(count(&cluster.nodes[&away], "a/").expect("reads"), Answer::Count(ROWS));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_whose_log_lags_behind_the_commit_writes_them_once_too() {
+    let mut cluster = Cluster::start(3, limits()).await;
+    let leader = cluster.leader().await.n;
+    let slow = leader % 3 + 1;
+    let gate = Arc::new(tokio::sync::Mutex::new(()));
+    let passed = gate.clone();
+    cluster.kill(slow).await;
+    cluster.disk = Some(Arc::new(HookedDisk::new(move || {
+        drop(futures::executor::block_on(passed.lock()));
+        Ok(())
+    })));
+    cluster.start_node(slow).await;
+    cluster.propose(command(PUT, "before", "1")).await;
+    cluster.caught_up(slow, leader).await;
+
+    let closed = gate.lock().await;
+    let (leading, lagging) = (&cluster.nodes[&leader].group, &cluster.nodes[&slow].group);
+    leading.propose_rows(fill("a", ROWS)).await.expect("the others are a majority");
+    let table = leading.status().last_log;
+    cluster.propose(command(PUT, "after", "1")).await;
+    eventually("it hears of the commit", || lagging.watch().borrow().committed >= table).await;
+    drop(closed);
+    cluster.caught_up(slow, leader).await;
+    assert_eq!(count(&cluster.nodes[&slow], "a/").expect("reads"), Answer::Count(ROWS));
+    assert_one_shared_table(&cluster.dir(slow));
     cluster.stop().await;
 }
 

@@ -56,6 +56,11 @@ impl Round {
         self.ends || self.bytes >= ROUND_BYTES_MAX || self.entries.len() >= ROUND_ENTRIES_MAX
     }
 
+    /// The index of the entry that brings a table, if one does.
+    pub fn table_index(&self) -> Option<u64> {
+        self.entries.last().filter(|_| self.ends).map(|(entry, _)| entry.log_id.index)
+    }
+
     /// Whether it is quick enough to run in the middle of other tasks.
     pub fn is_small(&self) -> bool {
         // A table gets a file.

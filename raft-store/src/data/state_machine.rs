@@ -13,19 +13,23 @@ use super::snapshot::SnapshotHandle;
 use super::view::Replica;
 use crate::blocking::blocking;
 use crate::error::engine_io;
+use crate::log::replica::ReplicaLog;
 use crate::raft_types::{C, LogId, SnapshotMeta, StoredMembership};
 
 type RaftSnapshot = openraft::alias::SnapshotOf<C, SnapshotHandle>;
 
-/// A replica's applied state, as openraft drives it. Cheap to clone.
-pub(crate) struct StateMachine<M: Machine>(pub Arc<Replica<M>>);
+/// A replica's applied state, as openraft drives it.
+pub(crate) struct StateMachine<M: Machine> {
+    pub replica: Arc<Replica<M>>,
+    pub log: Arc<ReplicaLog>,
+}
 
 impl<M: Machine> RaftStateMachine<C> for StateMachine<M> {
     type SnapshotData = SnapshotHandle;
     type SnapshotBuilder = Builder<M>;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let applied = self.0.view.read().applied.clone();
+        let applied = self.replica.view.read().applied.clone();
         Ok((applied.last, applied.membership))
     }
 
@@ -43,7 +47,11 @@ impl<M: Machine> RaftStateMachine<C> for StateMachine<M> {
             if round.entries.is_empty() {
                 return Ok(());
             }
-            let replica = &self.0;
+            // The others may have committed it already. Until the log has the table's file, the rows would have to write one of their own.
+            if let Some(index) = round.table_index() {
+                self.log.written(index).await?;
+            }
+            let replica = &self.replica;
             let applied = match round.is_small() {
                 true => replica.apply(round),
                 false => blocking(|| replica.apply(round)),
@@ -53,15 +61,15 @@ impl<M: Machine> RaftStateMachine<C> for StateMachine<M> {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder<M> {
-        Builder(self.0.clone())
+        Builder(self.replica.clone())
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotHandle) -> Result<(), io::Error> {
-        blocking(|| self.0.install_snapshot(meta, &data))
+        blocking(|| self.replica.install_snapshot(meta, &data))
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
-        let current = self.0.snapshot.lock().clone();
+        let current = self.replica.snapshot.lock().clone();
         Ok(current.map(|snapshot| Snapshot { meta: snapshot.meta.clone(), snapshot }))
     }
 }

@@ -46,7 +46,7 @@ impl<M: Machine> Group<M> {
         let (log, replica) = open_storage::<M>(id, machine, store, limits.tail_bytes_max, &faults).await?;
         let links = links_of(id, &log, store, env, &timings);
         let (clocks, followers) = (links.clocks.clone(), links.followers.clone());
-        let state_machine = StateMachine(replica.clone());
+        let state_machine = StateMachine { replica: replica.clone(), log: log.clone() };
         let raft = Raft::new(id.member, config, links.clone(), LogStore(log.clone()), state_machine);
         let raft = Runtime::scope(env.random.next_u64(), Box::pin(raft)).await;
         let raft = raft.map_err(|error| StoreError::Stopped { replica: id, reason: describe(&error) })?;

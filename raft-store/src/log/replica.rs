@@ -205,6 +205,12 @@ impl ReplicaLog {
         state.tail.evict(self.tail_bytes_max, self.durable.load(Ordering::Acquire));
     }
 
+    /// Returns when an entry that was appended is on disk.
+    pub async fn written(&self, index: u64) -> io::Result<()> {
+        let waits = self.state.lock().tail.op(index) > Some(self.durable.load(Ordering::Acquire));
+        if waits { self.writer.write(Vec::new()).await } else { Ok(()) }
+    }
+
     /// Removes the entries after `last`.
     pub fn truncate_after(&self, last: Option<LogId>) {
         let mut state = self.state.lock();

@@ -38,6 +38,11 @@ impl Tail {
         Some(usize::try_from(behind).unwrap_or(usize::MAX))
     }
 
+    /// The operation that writes an entry; none: it is not kept, so nothing of it waits for the disk.
+    pub fn op(&self, index: u64) -> Option<u64> {
+        Some(self.entries.get(self.position(index)?)?.op)
+    }
+
     pub fn push(&mut self, entry: Entry, bytes: usize, op: u64) {
         if matches!(&entry.payload, Payload::Normal(commands) if !commands.table.is_empty()) {
             self.tables.push_back(entry.log_id.index);

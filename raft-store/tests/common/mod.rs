@@ -110,8 +110,8 @@ pub struct Cluster {
     pub nodes: BTreeMap<u64, Node>,
     pub addresses: BTreeMap<u64, String>,
     pub limits: GroupLimits,
-    /// What all nodes keep their databases on; none: each has its own.
-    disk: Option<Arc<dyn Disk>>,
+    /// What the nodes that are started keep their databases on; none: each has its own.
+    pub disk: Option<Arc<dyn Disk>>,
     dir: TempDir,
 }
 
