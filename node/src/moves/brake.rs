@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 /// So many rounds need not be smaller than the one before: the first has none.
 const ROUNDS_FREE: u32 = 1;
@@ -38,6 +39,8 @@ struct Hold {
     until: Instant,
     free_at: Instant,
     waited: Duration,
+    /// Wakes those that wait.
+    sealed: CancellationToken,
 }
 
 /// The shards whose writers are slowed on this node; cheap to clone.
@@ -61,6 +64,7 @@ impl Brake {
             until: now,
             free_at: now,
             waited: Duration::ZERO,
+            sealed: CancellationToken::new(),
         };
         let hold = holds.entry((gid, shard)).or_insert_with(fresh);
         if hold.config != config {
@@ -72,10 +76,11 @@ impl Brake {
         hold.until = now + HOLD;
     }
 
-    /// The shard is sealed: whoever still comes is to hear at once where it went.
+    /// The shard is sealed: whoever waits or still comes is to hear at once where it went.
     pub fn release(&self, gid: GroupId, shard: ShardId) {
         if let Some(hold) = self.0.lock().get_mut(&(gid, shard)) {
             hold.until = Instant::now();
+            std::mem::take(&mut hold.sealed).cancel();
         }
     }
 
@@ -86,7 +91,7 @@ impl Brake {
 
     /// Waits for a write's turn, if its shard's writers are slowed; half of the time until its `deadline` is left to it in any case.
     pub async fn wait(&self, gid: GroupId, shard: ShardId, deadline: Instant) {
-        let turn = {
+        let (turn, sealed) = {
             let mut holds = self.0.lock();
             let Some(hold) = holds.get_mut(&(gid, shard)) else { return };
             let now = Instant::now();
@@ -102,9 +107,9 @@ impl Brake {
                 return;
             }
             hold.waited += turn - now;
-            turn
+            (turn, hold.sealed.clone())
         };
-        sleep_until(turn).await;
+        let _ = timeout_at(turn, sealed.cancelled()).await;
     }
 
     /// How long writers waited, added up, by shard and configuration of the move.
@@ -159,6 +164,18 @@ mod tests {
         assert_eq!(hundred_writes(&brake).await, 0, "sealed");
         brake.forget(AT.0, |_| false);
         assert!(brake.of(AT.0).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_seal_wakes_those_that_wait() {
+        let (brake, start) = (Brake::default(), Instant::now());
+        brake.round(AT.0, AT.1, AT.2, ROUNDS_FREE + HALVINGS_MAX, RATE_MIN);
+        let waits = futures::future::join_all((0..20).map(|_| brake.wait(AT.0, AT.1, start + HOLD)));
+        tokio::join!(waits, async {
+            tokio::time::sleep(Duration::from_millis(12)).await;
+            brake.release(AT.0, AT.1);
+        });
+        assert_eq!(start.elapsed().as_millis(), 12);
     }
 
     #[tokio::test(start_paused = true)]
