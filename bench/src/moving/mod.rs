@@ -65,7 +65,7 @@ pub struct MovePlan {
     pub other_rate: f64,
     /// How long each of these is.
     pub value_bytes: usize,
-    /// How long after each move what clients see still counts as its doing; without clients, the rest before each.
+    /// How long after each move what clients see still counts as its doing, and the rest before the first; without clients, before each.
     pub peace: Duration,
     /// Whether the shard was filled by an earlier run.
     pub filled: bool,
@@ -116,6 +116,8 @@ impl MovePlan {
 /// Moves a shard to and fro and tells what clients saw; `say` is told what happens.
 pub async fn measure_moves(plan: &MovePlan, say: &dyn Fn(&str)) -> Result<MoveReport, BenchError> {
     let mover = Mover::prepare(plan, say).await?;
+    // What is tidied up after the filling is no move's doing.
+    tokio::time::sleep(plan.peace).await;
     let (client, shard) = (&mover.client, mover.shard);
     let moving = Prober::start(client, plan, (plan.rate, plan.moving_keys()), TAG, None);
     let others = Prober::start(client, plan, (plan.other_rate, KEYS_MIN), "bench-other:", Some(shard));

@@ -37,7 +37,7 @@ pub struct MoveArgs {
     /// Length of these writes, in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 256)]
     value_size: usize,
-    /// How long after each move what clients see still counts as its doing; then as long as all that is measured without one
+    /// How long after each move what clients see still counts as its doing; then as long as all that is measured without one. Also the rest before the first
     #[arg(long, default_value = "8s", value_parser = duration::parse)]
     peace: Duration,
     /// The shard is filled from an earlier run with the same --shard-bytes
