@@ -37,6 +37,7 @@ mod group;
 mod ids;
 mod log;
 mod net;
+mod obsolete;
 mod raft_types;
 mod rocks;
 mod runtime;

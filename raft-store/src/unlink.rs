@@ -1,7 +1,10 @@
 //! Removing large files piecemeal. To free their space may take a disk a millisecond a megabyte, and syncs of the log wait meanwhile.
 //!
-//! A file loses its name at once, but the system frees it only when it is closed: that is left to one thread, which rests after each. If
-//! the process ends first the system frees the rest, so nobody waits for that thread.
+//! A file loses its name at once, but the system frees it only when it is closed: that is left to one thread, which cuts it down slice
+//! by slice and rests after each. If the process ends first the system frees the rest, so nobody waits for that thread.
+//!
+//! Only a file without any name is cut, so no snapshot or backup that links to it loses a byte. Whoever reads a file must keep one of its
+//! names meanwhile, or be ready to find it short.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,15 +21,16 @@ const LARGE_BYTES: u64 = 256 * 1024;
 /// ... and so is any while so many wait, or this part of the files that the process may have open.
 const WAITING_MAX: u64 = 4096;
 const OPEN_FILES_PART: u64 = 16;
-/// A rest is so many times as long as it took to free the file before.
+/// So much is freed at a time.
+const SLICE_BYTES: u64 = 2 * 1024 * 1024;
+/// A rest is so many times as long as it took to free the slice before.
 const REST_FACTOR: u32 = 9;
 /// No file waits longer for rests: its space may be needed.
 const DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// Files without names, and since when.
 static NAMELESS: LazyLock<SyncSender<(File, Instant)>> = LazyLock::new(|| {
-    let allowed = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let (sender, files) = sync_channel(WAITING_MAX.min(allowed / OPEN_FILES_PART) as usize);
+    let (sender, files) = sync_channel(open_files_max());
     let thread = std::thread::Builder::new().name("flotilla-unlink".to_owned());
     if let Err(error) = thread.spawn(move || free(&files)) {
         tracing::warn!(%error, "no thread to free files piecemeal: whoever removes one waits for it");
@@ -34,11 +38,42 @@ static NAMELESS: LazyLock<SyncSender<(File, Instant)>> = LazyLock::new(|| {
     sender
 });
 
+/// How many files may be kept open only to be freed later.
+pub(crate) fn open_files_max() -> usize {
+    let allowed = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    WAITING_MAX.min(allowed / OPEN_FILES_PART) as usize
+}
+
 fn free(files: &Receiver<(File, Instant)>) {
     for (file, since) in files {
+        cut_down(&file, |took| {
+            std::thread::sleep((took * REST_FACTOR).min(DELAY_MAX.saturating_sub(since.elapsed())));
+        });
+    }
+}
+
+/// Tells `rest` how long each slice took. What cannot be cut goes when the file is closed.
+fn cut_down(file: &File, mut rest: impl FnMut(Duration)) {
+    let slices = file.metadata().map_or(0, |found| found.len().div_ceil(SLICE_BYTES));
+    for left in (0..slices).rev() {
         let began = Instant::now();
-        drop(file);
-        std::thread::sleep((began.elapsed() * REST_FACTOR).min(DELAY_MAX.saturating_sub(since.elapsed())));
+        if file.set_len(left * SLICE_BYTES).is_err() {
+            return;
+        }
+        rest(began.elapsed());
+    }
+}
+
+/// Keeps a file's space from being freed with its last name, until [`release`].
+pub(crate) fn hold(path: &Path) -> Option<File> {
+    File::options().write(true).open(path).ok()
+}
+
+/// Closes a file that was held. If it has no name any more, its space comes back piecemeal.
+pub(crate) fn release(file: File) {
+    // Some file systems give an open file a hidden name instead, and its directory could not go.
+    if file.metadata().is_ok_and(|now| now.nlink() == 0) {
+        drop(NAMELESS.try_send((file, Instant::now())));
     }
 }
 
@@ -46,12 +81,9 @@ fn free(files: &Receiver<(File, Instant)>) {
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(path)?;
     let frees_much = found.is_file() && found.nlink() == 1 && found.len() >= LARGE_BYTES;
-    let file = if frees_much { File::open(path).ok() } else { None };
+    let file = if frees_much { hold(path) } else { None };
     fs::remove_file(path)?;
-    // Some file systems give an open file a hidden name instead, and its directory could not go.
-    if let Some(file) = file.filter(|file| file.metadata().is_ok_and(|now| now.nlink() == 0)) {
-        drop(NAMELESS.try_send((file, Instant::now())));
-    }
+    file.into_iter().for_each(release);
     Ok(())
 }
 
@@ -70,6 +102,15 @@ pub(crate) fn remove_dir_all(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_is_freed_a_slice_at_a_time() {
+        let file = tempfile::tempfile().expect("temporary file");
+        file.set_len(2 * SLICE_BYTES + 1).expect("a length");
+        let mut lengths = Vec::new();
+        cut_down(&file, |_| lengths.push(file.metadata().expect("a file").len()));
+        assert_eq!(lengths, [2 * SLICE_BYTES, SLICE_BYTES, 0]);
+    }
 
     #[test]
     fn names_go_at_once_space_follows_and_links_are_not_followed() {

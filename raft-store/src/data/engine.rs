@@ -60,9 +60,9 @@ pub trait DataEngine: Engine {
         self.write(batch)
     }
 
-    /// Whether a snapshot would have to do what [`DataEngine::take_table`] has put off.
-    fn has_waiting_tables(&self) -> bool {
-        false
+    /// Whether a snapshot would be quick now. Much may have come while it was prepared.
+    fn is_snapshot_prepared(&self) -> bool {
+        true
     }
 
     /// Waits for what the write of `batch` would have to wait for, so that it will be quick; but no longer for background work once `is_closed`.

@@ -11,19 +11,21 @@ use flotilla_types::engine::{Row, Rows};
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch, WriteOp};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot};
+use rocksdb::{DB, Direction, FlushOptions, IteratorMode};
 
 use super::bulk;
 use super::discard::discard;
 use super::engine::DataEngine;
 use super::incoming::Incoming;
 use super::memory::{RECENT_BYTES, SharedMemory};
+use super::reader::{RocksReader, Unreadable, range_options, rows};
 use super::recent::RowMap;
 use super::reclaim::Reclaimer;
 use super::tuning;
 use super::view::Failure;
 use crate::blocking::blocking;
 use crate::log::tables::TablesPlace;
+use crate::obsolete::Watch;
 use crate::rocks::{open_patiently, rocks_batch, rocks_engine, size_bytes};
 
 /// How many bytes of rows may be on their way while rows come in bulk. Those are not written again soon, so that it would only take memory to keep them.
@@ -46,6 +48,8 @@ pub(crate) struct RocksData {
     log_tables: TablesPlace,
     /// Whether rows come in bulk and no client can read them yet.
     loading: AtomicBool,
+    /// None: it is only read.
+    _obsolete: Option<Watch>,
 }
 
 struct RocksRows {
@@ -87,15 +91,24 @@ impl RocksData {
         Ok(Self::new(db, memory, TablesPlace::default(), false))
     }
 
-    fn new(db: DB, memory: &SharedMemory, log_tables: TablesPlace, caches: bool) -> Self {
+    fn new(db: DB, memory: &SharedMemory, log_tables: TablesPlace, is_live: bool) -> Self {
         memory.open.fetch_add(1, Ordering::Relaxed);
+        let _obsolete = is_live.then(|| Watch::new(db.path()));
         let db = Arc::new(db);
         let reclaimer = Reclaimer::new(db.clone(), memory);
         let incoming = Incoming::new(db.clone(), memory.written.clone(), reclaimer.clone());
         let (recent, carrying) = Default::default();
-        let rows = Arc::new(RocksRows { db, recent, incoming, carrying, caches });
+        let rows = Arc::new(RocksRows { db, recent, incoming, carrying, caches: is_live });
         let loading = AtomicBool::new(false);
-        Self { rows, memory: memory.clone(), carrier: Mutex::new(None), reclaimer, log_tables, loading }
+        Self {
+            rows,
+            memory: memory.clone(),
+            carrier: Mutex::new(None),
+            reclaimer,
+            log_tables,
+            loading,
+            _obsolete,
+        }
     }
 
     /// With how many bytes recent rows go on.
@@ -216,11 +229,14 @@ impl RocksRows {
 
     /// The same in the middle of other tasks.
     fn settle_among_tasks(&self) -> Result<(), EngineError> {
-        let takes_long = self.carrying.is_locked() || !self.incoming.is_empty() || {
+        if self.is_slow_to_settle() { blocking(|| self.settle()) } else { self.settle() }
+    }
+
+    fn is_slow_to_settle(&self) -> bool {
+        self.carrying.is_locked() || !self.incoming.is_empty() || {
             let recent = self.recent.read();
             recent.leaving.is_some() || recent.rows.bytes() > *RECENT_BYTES.start()
-        };
-        if takes_long { blocking(|| self.settle()) } else { self.settle() }
+        }
     }
 
     fn settle_holding(&self) -> Result<(), EngineError> {
@@ -333,8 +349,8 @@ impl DataEngine for RocksData {
         if at_once { self.rows.incoming.ingest() } else { Ok(()) }
     }
 
-    fn has_waiting_tables(&self) -> bool {
-        !self.rows.incoming.is_empty()
+    fn is_snapshot_prepared(&self) -> bool {
+        !self.rows.is_slow_to_settle()
     }
 
     fn prepare_write(&self, batch: &WriteBatch, is_closed: &dyn Fn() -> bool) {
@@ -394,55 +410,6 @@ impl Reader for Latest<'_> {
         }
         let Some(options) = range_options(start, end) else { return Box::new(std::iter::empty()) };
         rows(self.0.db.iterator_opt(IteratorMode::From(start, Direction::Forward), options))
-    }
-}
-
-struct RocksReader<'a> {
-    snapshot: Snapshot<'a>,
-    caches: bool,
-}
-
-impl Reader for RocksReader<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.snapshot.get(key).map_err(rocks_engine("read a row"))?.map(Bytes::from))
-    }
-
-    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Rows<'a> {
-        let Some(mut options) = range_options(start, end) else { return Box::new(std::iter::empty()) };
-        options.fill_cache(self.caches);
-        rows(self.snapshot.iterator_opt(IteratorMode::From(start, Direction::Forward), options))
-    }
-}
-
-/// None: the range is empty, and RocksDB must not be asked.
-fn range_options(start: &[u8], end: &[u8]) -> Option<ReadOptions> {
-    let mut options = ReadOptions::default();
-    if !end.is_empty() {
-        if start >= end {
-            return None;
-        }
-        options.set_iterate_upper_bound(end);
-    }
-    Some(options)
-}
-
-fn rows<'a>(rows: impl Iterator<Item = Result<(Box<[u8]>, Box<[u8]>), rocksdb::Error>> + 'a) -> Rows<'a> {
-    Box::new(rows.map(|row| -> Result<Row, EngineError> {
-        let (key, value) = row.map_err(rocks_engine("scan rows"))?;
-        Ok((Bytes::from(key), Bytes::from(value)))
-    }))
-}
-
-/// Stands for rows that did not reach RocksDB.
-struct Unreadable(Failure);
-
-impl Reader for Unreadable {
-    fn get(&self, _: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Err(self.0.error("read rows"))
-    }
-
-    fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> Rows<'a> {
-        Box::new(std::iter::once(Err(self.0.error("read rows"))))
     }
 }
 
@@ -593,6 +560,21 @@ mod tests {
         data.write(deletes).unwrap();
         assert_eq!(here(5), None);
         assert_eq!(data.latest().get(&key(5)).unwrap(), None);
+    }
+
+    #[test]
+    fn a_snapshot_is_not_prepared_while_writers_would_wait_long_for_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let memory = SharedMemory::new(1 << 20, 64 << 20);
+        let data = RocksData::open(dir.path(), &memory, &TablesPlace::default()).unwrap();
+        let many: Vec<_> = (0..20).map(|key| (key, Some(20_000))).collect();
+        data.write(batch(&many, &mut Model::new())).unwrap();
+        assert!(!data.is_snapshot_prepared());
+        data.prepare_snapshot();
+        data.write(batch(&many[..1], &mut Model::new())).unwrap();
+        assert!(data.is_snapshot_prepared(), "some rows always come meanwhile");
+        let _checkpoint = data.rows.carrying.lock();
+        assert!(!data.is_snapshot_prepared());
     }
 
     #[test]

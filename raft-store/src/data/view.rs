@@ -93,7 +93,7 @@ impl<M> Clone for View<M> {
     }
 }
 
-/// So often a reader prepares a snapshot again because a table came meanwhile. Then writers wait for it.
+/// So often a reader prepares a snapshot again because a table or many rows came meanwhile. Then writers wait for it.
 const PREPARATIONS_MAX: usize = 3;
 
 /// Why a replica can go on no more.
@@ -206,7 +206,7 @@ impl<M: Machine> Replica<M> {
             db.engine.prepare_snapshot();
             drop(db);
             let held = self.view.read();
-            if !held.db.engine.has_waiting_tables() {
+            if held.db.engine.is_snapshot_prepared() {
                 return held;
             }
         }

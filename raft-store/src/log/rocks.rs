@@ -14,6 +14,7 @@ use super::engine::{LogEngine, Visit};
 use super::keys::LogKey;
 use super::tables::{Tables, TablesPlace, is_table};
 use super::wal;
+use crate::obsolete::Watch;
 use crate::rocks::{common_options, open_patiently, rocks_batch, rocks_io};
 
 /// Small write buffers: only a rotated WAL is recycled, and overwriting a file syncs twice as fast as growing one.
@@ -35,6 +36,7 @@ pub(crate) struct RocksLog {
     tables: Tables,
     db: DB,
     fsync: bool,
+    _obsolete: Watch,
 }
 
 impl RocksLog {
@@ -53,7 +55,7 @@ impl RocksLog {
             _ => Ok(false),
         };
         let tables = Tables::open(dir, fsync, place, has_entry)?;
-        Ok(Self { tables, db, fsync })
+        Ok(Self { tables, db, fsync, _obsolete: Watch::new(dir) })
     }
 }
 

@@ -1,0 +1,148 @@
+//! The tables that RocksDB removes are freed piecemeal, too ([`crate::unlink`]).
+//!
+//! After a compaction it removes hundreds of megabytes at once, and its own scheduler for that has no binding in Rust. So one thread looks
+//! into the databases' directories, holds large tables open, and releases them when their names are gone: RocksDB removes none that a
+//! reader may still need. Nothing rests on it. A table that is not held is freed on the spot, and a crash leaves nothing behind.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, DirEntry, File};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Once, Weak};
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+
+use crate::unlink;
+
+/// Few tables live shorter than this.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// Smaller tables are not held: those that come in bulk are many.
+const LARGE_BYTES: u64 = 6 * 1024 * 1024;
+/// A file or directory that has not changed for so long has come to rest.
+const AT_REST: Duration = Duration::from_secs(5);
+
+static WATCHED: Mutex<Vec<Weak<Mutex<Tables>>>> = Mutex::new(Vec::new());
+
+/// A database's directory is looked into for as long as this lives.
+pub(crate) struct Watch {
+    _tables: Arc<Mutex<Tables>>,
+}
+
+impl Watch {
+    pub fn new(dir: &Path) -> Self {
+        static STARTED: Once = Once::new();
+        STARTED.call_once(|| {
+            let thread = std::thread::Builder::new().name("flotilla-files".to_owned());
+            if let Err(error) = thread.spawn(look_forever) {
+                tracing::warn!(%error, "no thread to watch tables: the log may wait while they are freed");
+            }
+        });
+        let tables = Arc::new(Mutex::new(Tables { dir: dir.to_owned(), ..Tables::default() }));
+        let mut watched = WATCHED.lock();
+        watched.retain(|tables| tables.strong_count() > 0);
+        watched.push(Arc::downgrade(&tables));
+        Self { _tables: tables }
+    }
+}
+
+fn look_forever() {
+    loop {
+        std::thread::sleep(LOOK_INTERVAL);
+        let watched = WATCHED.lock().clone();
+        let held_max = unlink::open_files_max() / watched.len().max(1);
+        watched.iter().filter_map(Weak::upgrade).for_each(|tables| tables.lock().look(held_max));
+    }
+}
+
+/// The tables of one directory.
+#[derive(Default)]
+struct Tables {
+    dir: PathBuf,
+    /// By name. None: it is not held, and will not be.
+    known: BTreeMap<OsString, Option<File>>,
+    /// When the directory had last changed, if the last look found everything at rest.
+    unchanged_since: Option<SystemTime>,
+}
+
+impl Tables {
+    fn look(&mut self, held_max: usize) {
+        let changed = fs::metadata(&self.dir).and_then(|dir| dir.modified()).ok();
+        if changed.is_some() && changed == self.unchanged_since {
+            return;
+        }
+        self.unchanged_since = changed.filter(|at| is_at_rest(*at));
+        let mut gone = std::mem::take(&mut self.known);
+        let mut held = gone.values().flatten().count();
+        let is_table = |file: &DirEntry| file.file_name().as_encoded_bytes().ends_with(b".sst");
+        for table in fs::read_dir(&self.dir).into_iter().flatten().flatten().filter(is_table) {
+            let file = match gone.remove(&table.file_name()).ok_or_else(|| table.metadata()) {
+                Ok(known) => known,
+                Err(Ok(new)) if new.len() >= LARGE_BYTES && held < held_max => {
+                    held += 1;
+                    unlink::hold(&table.path())
+                }
+                Err(Ok(new)) if new.modified().is_ok_and(is_at_rest) => None,
+                // It may still grow.
+                Err(_) => {
+                    self.unchanged_since = None;
+                    continue;
+                }
+            };
+            self.known.insert(table.file_name(), file);
+        }
+        gone.into_values().flatten().for_each(unlink::release);
+    }
+}
+
+fn is_at_rest(changed: SystemTime) -> bool {
+    changed.elapsed().is_ok_and(|age| age > AT_REST)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    fn create(path: PathBuf, bytes: u64) -> File {
+        let file = File::create(path).expect("a file");
+        file.set_len(bytes).expect("a length");
+        file
+    }
+
+    #[test]
+    fn only_a_table_without_any_name_is_cut_down() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let path = |name| dir.path().join(name);
+        let mut tables = Tables { dir: dir.path().to_owned(), ..Tables::default() };
+        let [live, linked] = ["1.sst", "2.sst"].map(|name| create(path(name), LARGE_BYTES));
+        let growing = create(path("3.sst"), 1);
+        fs::hard_link(path("2.sst"), path("backup")).expect("a link");
+        tables.look(3);
+        growing.set_len(LARGE_BYTES).expect("a length");
+        // In this order they would be cut.
+        for name in ["2.sst", "3.sst"] {
+            fs::remove_file(path(name)).expect("removed");
+            tables.look(3);
+        }
+        let bytes = |file: &File| file.metadata().expect("a file").len();
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while bytes(&growing) > 0 {
+            assert!(Instant::now() < deadline, "an obsolete table keeps its space");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        assert_eq!((bytes(&live), bytes(&linked), tables.known.len()), (LARGE_BYTES, LARGE_BYTES, 1));
+    }
+
+    #[test]
+    fn only_so_many_are_held() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let mut tables = Tables { dir: dir.path().to_owned(), ..Tables::default() };
+        for number in 0..5 {
+            create(dir.path().join(format!("{number}.sst")), LARGE_BYTES);
+            tables.look(2);
+        }
+        assert_eq!(tables.known.values().flatten().count(), 2);
+    }
+}
