@@ -1,8 +1,9 @@
 //! The tables that RocksDB removes are freed piecemeal, too ([`crate::unlink`]).
 //!
 //! After a compaction it removes hundreds of megabytes at once, and its own scheduler for that has no binding in Rust. So one thread looks
-//! into the databases' directories, holds large tables open, and releases them when their names are gone: RocksDB removes none that a
-//! reader may still need. Nothing rests on it. A table that is not held is freed on the spot, and a crash leaves nothing behind.
+//! into the databases' directories, holds large tables open, and releases them when their names are gone.
+//!
+//! Nothing rests on it. A table that is not held is freed on the spot, and a crash leaves nothing behind.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,12 +14,10 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 
-use crate::unlink;
+use crate::unlink::{self, CUT_BYTES};
 
 /// Few tables live shorter than this.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// Smaller tables are not held: those that come in bulk are many.
-const LARGE_BYTES: u64 = 6 * 1024 * 1024;
 /// A file or directory that has not changed for so long has come to rest.
 const AT_REST: Duration = Duration::from_secs(5);
 
@@ -78,7 +77,7 @@ impl Tables {
         for table in fs::read_dir(&self.dir).into_iter().flatten().flatten().filter(is_table) {
             let file = match gone.remove(&table.file_name()).ok_or_else(|| table.metadata()) {
                 Ok(known) => known,
-                Err(Ok(new)) if new.len() >= LARGE_BYTES && held < held_max => {
+                Err(Ok(new)) if new.len() >= CUT_BYTES && held < held_max => {
                     held += 1;
                     unlink::hold(&table.path())
                 }
@@ -104,6 +103,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
+    use crate::unlink::tests::Onlooker;
 
     fn create(path: PathBuf, bytes: u64) -> File {
         let file = File::create(path).expect("a file");
@@ -116,23 +116,23 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = |name| dir.path().join(name);
         let mut tables = Tables { dir: dir.path().to_owned(), ..Tables::default() };
-        let [live, linked] = ["1.sst", "2.sst"].map(|name| create(path(name), LARGE_BYTES));
+        let [live, linked] = ["1.sst", "2.sst"].map(|name| Onlooker::of(create(path(name), CUT_BYTES)));
         let growing = create(path("3.sst"), 1);
         fs::hard_link(path("2.sst"), path("backup")).expect("a link");
         tables.look(3);
-        growing.set_len(LARGE_BYTES).expect("a length");
+        growing.set_len(CUT_BYTES).expect("a length");
+        let grown = Onlooker::of(growing);
         // In this order they would be cut.
         for name in ["2.sst", "3.sst"] {
             fs::remove_file(path(name)).expect("removed");
             tables.look(3);
         }
-        let bytes = |file: &File| file.metadata().expect("a file").len();
         let deadline = Instant::now() + Duration::from_secs(30);
-        while bytes(&growing) > 0 {
+        while grown.slices() > 1 {
             assert!(Instant::now() < deadline, "an obsolete table keeps its space");
             std::thread::sleep(Duration::from_millis(5));
         }
-        assert_eq!((bytes(&live), bytes(&linked), tables.known.len()), (LARGE_BYTES, LARGE_BYTES, 1));
+        assert_eq!((live.slices(), linked.slices(), tables.known.len()), (3, 3, 1));
     }
 
     #[test]
@@ -140,7 +140,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut tables = Tables { dir: dir.path().to_owned(), ..Tables::default() };
         for number in 0..5 {
-            create(dir.path().join(format!("{number}.sst")), LARGE_BYTES);
+            create(dir.path().join(format!("{number}.sst")), CUT_BYTES);
             tables.look(2);
         }
         assert_eq!(tables.known.values().flatten().count(), 2);

@@ -3,10 +3,10 @@
 //! A file loses its name at once, but the system frees it only when it is closed: that is left to one thread, which cuts it down slice
 //! by slice and rests after each. If the process ends first the system frees the rest, so nobody waits for that thread.
 //!
-//! Only a file without any name is cut, so no snapshot or backup that links to it loses a byte. Whoever reads a file must keep one of its
-//! names meanwhile, or be ready to find it short.
+//! Only a file without any name is cut, so no snapshot or backup that links to it loses a byte. Nor is one that this process has open
+//! elsewhere: a dump may still read the tables of a replica that was removed.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -20,8 +20,10 @@ use rustix::process::{Resource, getrlimit};
 const LARGE_BYTES: u64 = 256 * 1024;
 /// ... and so is any while so many wait, or this part of the files that the process may have open.
 const WAITING_MAX: u64 = 4096;
-const OPEN_FILES_PART: u64 = 16;
-/// So much is freed at a time.
+const OPEN_FILES_PART: u64 = 32;
+/// Files of this size and more are cut down. Tables that come in bulk are smaller, and many.
+pub(crate) const CUT_BYTES: u64 = 6 * 1024 * 1024;
+/// So much of them is freed at a time.
 const SLICE_BYTES: u64 = 2 * 1024 * 1024;
 /// A rest is so many times as long as it took to free the slice before.
 const REST_FACTOR: u32 = 9;
@@ -46,22 +48,35 @@ pub(crate) fn open_files_max() -> usize {
 
 fn free(files: &Receiver<(File, Instant)>) {
     for (file, since) in files {
-        cut_down(&file, |took| {
+        cut_down(file, |took| {
             std::thread::sleep((took * REST_FACTOR).min(DELAY_MAX.saturating_sub(since.elapsed())));
         });
     }
 }
 
 /// Tells `rest` how long each slice took. What cannot be cut goes when the file is closed.
-fn cut_down(file: &File, mut rest: impl FnMut(Duration)) {
-    let slices = file.metadata().map_or(0, |found| found.len().div_ceil(SLICE_BYTES));
-    for left in (0..slices).rev() {
+fn cut_down(file: File, mut rest: impl FnMut(Duration)) {
+    let found = file.metadata().ok().filter(|found| found.len() >= CUT_BYTES && is_open_once(found));
+    let slices = found.map_or(0, |found| found.len().div_ceil(SLICE_BYTES));
+    for left in (1..slices).rev() {
         let began = Instant::now();
         if file.set_len(left * SLICE_BYTES).is_err() {
-            return;
+            break;
         }
         rest(began.elapsed());
     }
+    let began = Instant::now();
+    drop(file);
+    rest(began.elapsed());
+}
+
+/// Whether this process has only one descriptor of a file. Without a name it gets no more.
+fn is_open_once(file: &Metadata) -> bool {
+    let Ok(all) = fs::read_dir("/proc/self/fd").and_then(Iterator::collect::<io::Result<Vec<_>>>) else {
+        return false;
+    };
+    let open = all.iter().filter_map(|open| fs::metadata(open.path()).ok());
+    open.filter(|open| (open.dev(), open.ino()) == (file.dev(), file.ino())).count() == 1
 }
 
 /// Keeps a file's space from being freed with its last name, until [`release`].
@@ -100,16 +115,42 @@ pub(crate) fn remove_dir_all(path: &Path) -> io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+    use std::process::{Child, Command, Stdio};
+
     use super::*;
 
+    /// Another process that has a file open: it sees what becomes of that, and does not count as a reader.
+    pub struct Onlooker(Child);
+
+    impl Onlooker {
+        pub fn of(file: File) -> Self {
+            Self(Command::new("cat").stdin(Stdio::piped()).stdout(file).spawn().expect("a process"))
+        }
+
+        pub fn slices(&self) -> u64 {
+            let file = fs::metadata(format!("/proc/{}/fd/1", self.0.id())).expect("it is open");
+            file.len().div_ceil(SLICE_BYTES)
+        }
+    }
+
+    impl Drop for Onlooker {
+        fn drop(&mut self) {
+            let _ = self.0.wait();
+        }
+    }
+
     #[test]
-    fn a_file_is_freed_a_slice_at_a_time() {
+    fn a_file_is_freed_a_slice_at_a_time_unless_somebody_reads_it() {
         let file = tempfile::tempfile().expect("temporary file");
-        file.set_len(2 * SLICE_BYTES + 1).expect("a length");
-        let mut lengths = Vec::new();
-        cut_down(&file, |_| lengths.push(file.metadata().expect("a file").len()));
-        assert_eq!(lengths, [2 * SLICE_BYTES, SLICE_BYTES, 0]);
+        file.set_len(CUT_BYTES + 1).expect("a length");
+        let again = || file.try_clone().expect("a descriptor");
+        let onlooker = Onlooker::of(again());
+        cut_down(again(), drop);
+        assert_eq!(onlooker.slices(), 4, "it is still open here");
+        let mut left = Vec::new();
+        cut_down(file, |_| left.push(onlooker.slices()));
+        assert_eq!(left, [3, 2, 1, 1], "the last one goes with the last descriptor");
     }
 
     #[test]
