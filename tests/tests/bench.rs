@@ -76,6 +76,8 @@ async fn moves_are_measured() {
     assert_eq!((number(&report, "moves"), number(&report, "bytes")), (2.0, 4_000_000.0), "{report}");
     let positive = ["mb_per_s", "pause_p50_ms", "pause_max_ms", "other_gap_max_ms", "baseline_gap_max_ms"];
     assert!(positive.iter().all(|field| number(&report, field) > 0.0), "{report}");
+    let of_groups = ["group_gap_p50_ms", "group_gap_max_ms", "baseline_group_gap_max_ms"];
+    assert!(of_groups.iter().all(|field| number(&report, field) > 0.0), "{report}");
     assert!(number(&report, "pause_p50_ms") <= number(&report, "pause_max_ms"), "{report}");
     assert!(number(&report, "checks") > 1000.0 && number(&report, "violations") == 0.0, "{report}");
 }

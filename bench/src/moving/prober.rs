@@ -1,5 +1,6 @@
 //! Writes on a schedule, and what became of them in stretches of time.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -45,6 +46,15 @@ struct Shared {
     epoch: Instant,
     window: Mutex<Arc<Tally>>,
     owner: Mutex<Owner>,
+    group_gaps: Mutex<GroupGaps>,
+}
+
+/// The gaps of each group by itself: among all acknowledgements, those of one group hide that another stands still. In nanoseconds.
+#[derive(Default)]
+struct GroupGaps {
+    /// When each one last acknowledged.
+    last: BTreeMap<u64, u64>,
+    longest: u64,
 }
 
 /// Who acknowledges.
@@ -66,6 +76,8 @@ pub struct Seen {
     pub errors: u64,
     /// The longest time without an acknowledgement.
     pub gap: Duration,
+    /// The longest time in which one group acknowledged nothing. It means something only where the keys stay with their groups.
+    pub group_gap: Duration,
     /// 99 of a hundred took no longer.
     pub p99_us: u64,
 }
@@ -112,6 +124,7 @@ impl Prober {
             epoch,
             window: Mutex::new(Arc::new(Tally::new(1))),
             owner: Mutex::default(),
+            group_gaps: Mutex::default(),
         });
         let mut writers = JoinSet::new();
         (1..=self::writers(rate)).for_each(|id| drop(writers.spawn(shared.clone().write(id))));
@@ -122,6 +135,7 @@ impl Prober {
     pub fn open_window(&self) -> Window {
         let tally = Arc::new(Tally::new(self.shared.now()));
         *self.shared.window.lock() = tally.clone();
+        self.shared.group_gaps.lock().take(self.shared.now());
         Window { shared: self.shared.clone(), tally }
     }
 
@@ -156,10 +170,11 @@ impl Window {
     /// It ends; what is still under way counts for the next one, but its silence counts here.
     pub fn close(self) -> Seen {
         self.tally.gap_until(self.shared.now());
+        let group_gap = self.shared.group_gaps.lock().take(self.shared.now());
         let mut times = histogram();
         self.tally.drain(&mut times);
         let (writes, p99_us) = (times.len(), times.value_at_quantile(0.99));
-        Seen { writes, errors: self.tally.errors(), gap: self.tally.longest_gap(), p99_us }
+        Seen { writes, errors: self.tally.errors(), gap: self.tally.longest_gap(), group_gap, p99_us }
     }
 }
 
@@ -169,6 +184,20 @@ impl Owner {
             self.handover = Duration::from_nanos(now.saturating_sub(self.last));
         }
         (self.gid, self.last) = (gid, now.max(self.last));
+    }
+}
+
+impl GroupGaps {
+    fn acknowledged(&mut self, gid: u64, now: u64) {
+        let last = self.last.entry(gid).or_insert(now);
+        self.longest = self.longest.max(now.saturating_sub(*last));
+        *last = now.max(*last);
+    }
+
+    /// The longest since the last call, with those that have not ended.
+    fn take(&mut self, now: u64) -> Duration {
+        let open = self.last.values_mut().map(|last| now.saturating_sub(std::mem::replace(last, now)));
+        Duration::from_nanos(open.fold(std::mem::take(&mut self.longest), u64::max))
     }
 }
 
@@ -187,6 +216,7 @@ impl Shared {
             let ended = match result {
                 Ok(written) => {
                     self.owner.lock().acknowledged(written.gid, now);
+                    self.group_gaps.lock().acknowledged(written.gid, now);
                     tally.done(id as usize, intended.elapsed(), now);
                     Ended::Done
                 }
@@ -235,5 +265,20 @@ impl Shared {
 
     fn now(&self) -> u64 {
         u64::try_from(self.epoch.elapsed().as_nanos()).unwrap_or(u64::MAX).max(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_group_does_not_hide_one_that_stands_still() {
+        let mut gaps = GroupGaps::default();
+        (100..200).for_each(|now| gaps.acknowledged(1, now));
+        [100, 160, 190].into_iter().for_each(|now| gaps.acknowledged(2, now));
+        assert_eq!(gaps.take(200).as_nanos(), 60);
+        (200..230).for_each(|now| gaps.acknowledged(1, now));
+        assert_eq!(gaps.take(230).as_nanos(), 30, "nor one that has not come back");
     }
 }

@@ -32,7 +32,7 @@ impl fmt::Display for Moved {
         write!(
             f,
             "served by its new owner after {:.2} s, settled after {:.2} s, hand-over {:.1} ms, longest gap {:.1} ms ({:.1} ms without a \
-             move), others' {:.1} ms ({:.1} ms), their p99 {:.1} ms ({:.1} ms)",
+             move), others' {:.1} ms ({:.1} ms), in one group {:.1} ms ({:.1} ms), their p99 {:.1} ms ({:.1} ms)",
             self.took.as_secs_f64(),
             self.settled.as_secs_f64(),
             ms(self.handover),
@@ -40,6 +40,8 @@ impl fmt::Display for Moved {
             ms(self.peace[0].gap),
             ms(others.gap),
             ms(self.peace[1].gap),
+            ms(others.group_gap),
+            ms(self.peace[1].group_gap),
             others.p99_us as f64 / 1e3,
             self.peace[1].p99_us as f64 / 1e3,
         )
@@ -71,6 +73,14 @@ pub struct MoveReport {
     pub other_gap_p50_ms: f64,
     /// The same without moves.
     pub baseline_gap_p50_ms: f64,
+    /// The longest time in which one group acknowledged nothing for the other shards, in any move.
+    pub group_gap_max_ms: f64,
+    /// The same without moves.
+    pub baseline_group_gap_max_ms: f64,
+    /// The longest time in which one group acknowledged nothing for the other shards, in the move in the middle.
+    pub group_gap_p50_ms: f64,
+    /// The same without moves.
+    pub baseline_group_gap_p50_ms: f64,
     /// The longest time without an acknowledgement of the moving shard without moves.
     pub baseline_pause_max_ms: f64,
     /// Writes a second that the shard acknowledged while it moved: fewer than planned if it slowed its writers, or could take no more.
@@ -100,21 +110,25 @@ impl MoveReport {
     pub fn new(plan: &MovePlan, moved: &[Moved], checked: [Checked; 2], memory_mib: Option<f64>) -> Self {
         let bytes = plan.shard_bytes * moved.len() as u64;
         let worst = |figure: fn(&Moved) -> f64| moved.iter().map(figure).fold(0.0, f64::max);
+        let median = |figure: fn(&Moved) -> f64| middle(moved.iter().map(figure).collect());
         let seen = || moved.iter().flat_map(|one| one.peace.iter().chain(&one.during));
-        let pauses = moved.iter().map(|one| ms(one.during[0].gap)).collect();
         let p99 = |seen: &Seen| seen.p99_us as f64 / 1e3;
         Self {
             moves: u32::try_from(moved.len()).unwrap_or(u32::MAX),
             bytes,
             mb_per_s: mb_per_s(bytes, moved.iter().map(|one| one.took).sum()),
-            handover_p50_ms: middle(moved.iter().map(|one| ms(one.handover)).collect()),
+            handover_p50_ms: median(|one| ms(one.handover)),
             handover_max_ms: worst(|one| ms(one.handover)),
-            pause_p50_ms: middle(pauses),
+            pause_p50_ms: median(|one| ms(one.during[0].gap)),
             pause_max_ms: worst(|one| ms(one.during[0].gap)),
             other_gap_max_ms: worst(|one| ms(one.during[1].gap)),
             baseline_gap_max_ms: worst(|one| ms(one.peace[1].gap)),
-            other_gap_p50_ms: middle(moved.iter().map(|one| ms(one.during[1].gap)).collect()),
-            baseline_gap_p50_ms: middle(moved.iter().map(|one| ms(one.peace[1].gap)).collect()),
+            other_gap_p50_ms: median(|one| ms(one.during[1].gap)),
+            baseline_gap_p50_ms: median(|one| ms(one.peace[1].gap)),
+            group_gap_max_ms: worst(|one| ms(one.during[1].group_gap)),
+            baseline_group_gap_max_ms: worst(|one| ms(one.peace[1].group_gap)),
+            group_gap_p50_ms: median(|one| ms(one.during[1].group_gap)),
+            baseline_group_gap_p50_ms: median(|one| ms(one.peace[1].group_gap)),
             baseline_pause_max_ms: worst(|one| ms(one.peace[0].gap)),
             moving_writes_per_s: moved.iter().map(|one| one.writes as f64).sum::<f64>()
                 / moved.iter().map(|one| one.settled.as_secs_f64()).sum::<f64>(),

@@ -121,6 +121,13 @@ fn show(report: &MoveReport) -> Result<()> {
         report.baseline_gap_max_ms
     ))?;
     output::line(format_args!(
+        "other shards: longest gap of one group {:.1} ms (p50), {:.1} ms (worst); without moves {:.1} ms, {:.1} ms",
+        report.group_gap_p50_ms,
+        report.group_gap_max_ms,
+        report.baseline_group_gap_p50_ms,
+        report.baseline_group_gap_max_ms
+    ))?;
+    output::line(format_args!(
         "other shards: p99 {:.1} ms, {:.1} ms without moves",
         report.other_p99_ms, report.baseline_p99_ms
     ))?;
