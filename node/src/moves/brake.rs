@@ -109,7 +109,11 @@ impl Brake {
             hold.waited += turn - now;
             (turn, hold.sealed.clone())
         };
-        let _ = timeout_at(turn, sealed.cancelled()).await;
+        if timeout_at(turn, sealed.cancelled()).await.is_ok()
+            && let Some(hold) = self.0.lock().get_mut(&(gid, shard))
+        {
+            hold.waited = hold.waited.saturating_sub(turn.saturating_duration_since(Instant::now()));
+        }
     }
 
     /// How long writers waited, added up, by shard and configuration of the move.
@@ -176,6 +180,7 @@ mod tests {
             brake.release(AT.0, AT.1);
         });
         assert_eq!(start.elapsed().as_millis(), 12);
+        assert_eq!(brake.of(AT.0)[0].2.as_millis(), 5 + 10 + 17 * 12, "what they were spared is not counted");
     }
 
     #[tokio::test(start_paused = true)]
