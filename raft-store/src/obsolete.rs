@@ -21,11 +21,11 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// A file or directory that has not changed for so long has come to rest.
 const AT_REST: Duration = Duration::from_secs(5);
 
-static WATCHED: Mutex<Vec<Weak<Mutex<Tables>>>> = Mutex::new(Vec::new());
+static WATCHED: Mutex<Vec<Weak<Mutex<HeldTables>>>> = Mutex::new(Vec::new());
 
 /// A database's directory is looked into for as long as this lives.
 pub(crate) struct Watch {
-    _tables: Arc<Mutex<Tables>>,
+    _tables: Arc<Mutex<HeldTables>>,
 }
 
 impl Watch {
@@ -37,7 +37,7 @@ impl Watch {
                 tracing::warn!(%error, "no thread to watch tables: the log may wait while they are freed");
             }
         });
-        let tables = Arc::new(Mutex::new(Tables { dir: dir.to_owned(), ..Tables::default() }));
+        let tables = Arc::new(Mutex::new(HeldTables { dir: dir.to_owned(), ..HeldTables::default() }));
         let mut watched = WATCHED.lock();
         watched.retain(|tables| tables.strong_count() > 0);
         watched.push(Arc::downgrade(&tables));
@@ -56,7 +56,7 @@ fn look_forever() {
 
 /// The tables of one directory.
 #[derive(Default)]
-struct Tables {
+struct HeldTables {
     dir: PathBuf,
     /// By name. None: it is not held, and will not be.
     known: BTreeMap<OsString, Option<File>>,
@@ -64,7 +64,7 @@ struct Tables {
     unchanged_since: Option<SystemTime>,
 }
 
-impl Tables {
+impl HeldTables {
     fn look(&mut self, held_max: usize) {
         let changed = fs::metadata(&self.dir).and_then(|dir| dir.modified()).ok();
         if changed.is_some() && changed == self.unchanged_since {
@@ -115,7 +115,7 @@ mod tests {
     fn only_a_table_without_any_name_is_cut_down() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = |name| dir.path().join(name);
-        let mut tables = Tables { dir: dir.path().to_owned(), ..Tables::default() };
+        let mut tables = HeldTables { dir: dir.path().to_owned(), ..HeldTables::default() };
         let [live, linked] = ["1.sst", "2.sst"].map(|name| Onlooker::of(create(path(name), CUT_BYTES)));
         let growing = create(path("3.sst"), 1);
         fs::hard_link(path("2.sst"), path("backup")).expect("a link");
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn only_so_many_are_held() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let mut tables = Tables { dir: dir.path().to_owned(), ..Tables::default() };
+        let mut tables = HeldTables { dir: dir.path().to_owned(), ..HeldTables::default() };
         for number in 0..5 {
             create(dir.path().join(format!("{number}.sst")), CUT_BYTES);
             tables.look(2);

@@ -21,6 +21,11 @@ pub trait DataEngine: Engine {
         self.snapshot()
     }
 
+    /// The same for whoever reads beforehand what a command will replace: applying it finds those rows quickly.
+    fn prefetcher(&self) -> Box<dyn Reader + '_> {
+        self.latest()
+    }
+
     /// Does what a snapshot would have to do first, so that it will be quick.
     fn prepare_snapshot(&self) {}
 

@@ -27,6 +27,7 @@ mod gentle;
 mod incoming;
 pub(crate) mod memory;
 pub(crate) mod pin;
+mod prefetched;
 mod reader;
 pub(crate) mod recent;
 pub(crate) mod reclaim;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   write --> recent rows (a hash map) --when there are many, or somebody needs them in order--> leaving rows --one batch--> RocksDB
-//!   get   --> recent, leaving (or those that arrived last), RocksDB
+//!   get   --> recent, leaving (or those that arrived last), prefetched, RocksDB
 //! ```
 //!
 //! Every write of a client replaces rows that were written a moment ago (a session, a key), and each version in RocksDB's write buffer
@@ -18,13 +18,70 @@
 use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_types::{WriteBatch, WriteOp};
+use flotilla_types::{EngineError, WriteBatch, WriteOp};
 use foldhash::fast::RandomState;
+
+use super::prefetched::Prefetched;
+use super::view::Failure;
 
 /// What a row costs besides its bytes, about.
 const ROW_OVERHEAD: usize = 96;
+/// A map that grows moves all its rows while the whole group waits: 80 ms were seen. One of so many goes on instead...
+const GROWN_ROWS: usize = 4096;
+/// ... when it has room for less than so many more: about a piece of a moving shard. A larger write may still make it grow.
+const SPARE_ROWS: usize = 1024;
+
+/// Rows that RocksDB does not have yet, and the last that it got.
+#[derive(Default)]
+pub(super) struct Recent {
+    pub rows: RowMap,
+    /// On their way: older than `rows`.
+    pub leaving: Option<Arc<RowMap>>,
+    /// What was on its way last, unless others are now. RocksDB has the same until something is written past these maps.
+    pub arrived: Option<Arc<RowMap>>,
+    /// Why they did not arrive. Nothing more is written then.
+    pub failure: Option<Failure>,
+    pub prefetched: Prefetched,
+}
+
+impl Recent {
+    /// To be called only while none are leaving: they would be lost. Gives those that arrived before, as freeing them takes longer than
+    /// the lock should be held.
+    pub fn leave(&mut self) -> Option<Arc<RowMap>> {
+        debug_assert!(self.leaving.is_none(), "rows that are leaving must arrive first");
+        if self.rows.is_empty() {
+            return None;
+        }
+        self.leaving = Some(Arc::new(self.rows.take()));
+        self.prefetched.age();
+        self.arrived.take()
+    }
+
+    /// The row, if it is here: none inside if it was deleted.
+    pub fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
+        let older = || self.leaving.as_ref().or(self.arrived.as_ref()).and_then(|older| older.get(key));
+        self.rows.get(key).or_else(older).or_else(|| self.prefetched.get(key))
+    }
+
+    /// Keeps a copy of a row that RocksDB had in that [generation](Prefetched::generation), unless it may have changed since.
+    pub fn keep(&mut self, key: &[u8], row: Option<Bytes>, generation: u64) {
+        if self.get(key).is_none() {
+            self.prefetched.keep(key, row, generation);
+        }
+    }
+
+    pub fn sound(&self) -> Result<(), EngineError> {
+        self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.error("write rows")))
+    }
+}
+
+/// How much memory a row takes, about, in bytes.
+pub(super) fn row_bytes(key: &[u8], row: Option<&Bytes>) -> usize {
+    key.len() + row.map_or(0, Bytes::len) + ROW_OVERHEAD
+}
 
 /// Rows by key; none: deleted. Clients choose the keys, so each process hashes them in its own way.
 #[derive(Default)]
@@ -52,8 +109,8 @@ impl RowMap {
     /// How much it would take with `batch`, at most.
     pub fn bytes_with(&self, batch: &WriteBatch) -> usize {
         let bytes = |op: &WriteOp| match op {
-            WriteOp::Put { key, value } => key.len() + value.len() + ROW_OVERHEAD,
-            WriteOp::Delete { key } => key.len() + ROW_OVERHEAD,
+            WriteOp::Put { key, value } => row_bytes(key, Some(value)),
+            WriteOp::Delete { key } => row_bytes(key, None),
             WriteOp::DeleteRange { .. } => 0,
         };
         self.bytes + batch.ops.iter().map(bytes).sum::<usize>()
@@ -68,9 +125,19 @@ impl RowMap {
         self.rows.get(key)
     }
 
-    /// Takes all rows out and leaves room for as many: a map that grows moves all that it has, while readers wait.
+    /// Whether it will soon have to grow, and that would take long.
+    pub fn is_crowded(&self) -> bool {
+        self.rows.len() >= GROWN_ROWS && self.rows.capacity() - self.rows.len() < SPARE_ROWS
+    }
+
+    /// Takes all rows out. Leaves twice the room if it was crowded, and half if little of it was used.
     pub fn take(&mut self) -> Self {
-        let rows = HashMap::with_capacity_and_hasher(self.rows.len(), RandomState::default());
+        let room = match self.rows.capacity() {
+            room if self.is_crowded() => 2 * room,
+            room if self.rows.len() < room / 4 => room / 2,
+            room => room,
+        };
+        let rows = HashMap::with_capacity_and_hasher(room, RandomState::default());
         std::mem::replace(self, Self { rows, bytes: 0 })
     }
 
@@ -176,5 +243,45 @@ mod tests {
             assert_eq!(taken.get(&key(len)), Some(&Some(Bytes::from(vec![2]))), "{len}");
         }
         assert_eq!(taken.get(&key(100)), None);
+    }
+
+    #[test]
+    fn a_large_map_is_replaced_before_it_grows_and_unused_room_is_given_back() {
+        let (mut map, mut taken) = (RowMap::default(), 0);
+        for key in 0..100_000u32 {
+            let room = map.rows.capacity();
+            map.insert(key.to_be_bytes().to_vec().into(), None);
+            assert!(room < GROWN_ROWS || map.rows.capacity() == room, "it has moved {room} rows");
+            if map.is_crowded() {
+                map.take();
+                taken += 1;
+            }
+        }
+        assert!(taken <= 4, "the room doubles, so not {taken} times");
+        (0..10).for_each(|_| drop(map.take()));
+        assert!(map.rows.capacity() < SPARE_ROWS);
+    }
+
+    #[test]
+    fn a_row_that_changes_while_it_is_read_is_not_kept() {
+        fn write(recent: &mut Recent) {
+            recent.rows.insert("key".into(), Some("new".into()));
+        }
+        fn carry(recent: &mut Recent) {
+            recent.leave();
+            recent.leaving = None;
+        }
+        fn table(recent: &mut Recent) {
+            recent.prefetched.forget_prefix(b"k");
+        }
+        let stories: [&[fn(&mut Recent)]; 4] = [&[], &[write], &[write, carry], &[table]];
+        for (number, meanwhile) in stories.into_iter().enumerate() {
+            let mut recent = Recent::default();
+            let generation = recent.prefetched.generation();
+            meanwhile.iter().for_each(|step| step(&mut recent));
+            recent.keep(b"key", Some("old".into()), generation);
+            carry(&mut recent);
+            assert_eq!(recent.get(b"key").is_some(), meanwhile.is_empty(), "story {number}");
+        }
     }
 }

@@ -19,7 +19,7 @@ use super::engine::DataEngine;
 use super::incoming::Incoming;
 use super::memory::{RECENT_BYTES, SharedMemory};
 use super::reader::{RocksReader, Unreadable, range_options, rows};
-use super::recent::RowMap;
+use super::recent::Recent;
 use super::reclaim::Reclaimer;
 use super::tuning;
 use super::view::Failure;
@@ -60,18 +60,6 @@ struct RocksRows {
     carrying: Mutex<()>,
     /// Whether what a scan reads goes to the cache. A snapshot is read from one end to the other, once.
     caches: bool,
-}
-
-/// Rows that RocksDB does not have yet, and the last that it got.
-#[derive(Default)]
-struct Recent {
-    rows: RowMap,
-    /// On their way: older than `rows`.
-    leaving: Option<Arc<RowMap>>,
-    /// What was on its way last, unless others are now. RocksDB has the same until something is written past these maps.
-    arrived: Option<Arc<RowMap>>,
-    /// Why they did not arrive. Nothing more is written then.
-    failure: Option<Failure>,
 }
 
 impl RocksData {
@@ -122,7 +110,7 @@ impl RocksData {
         let max = self.recent_bytes_max();
         let outdated = {
             let mut recent = self.rows.recent.write();
-            if recent.rows.bytes() <= max {
+            if recent.rows.bytes() <= max && !recent.rows.is_crowded() {
                 return Ok(());
             }
             if recent.leaving.is_some() {
@@ -162,29 +150,6 @@ impl Drop for RocksData {
             self.log_tables.set_loading(false);
         }
         self.memory.open.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-impl Recent {
-    /// To be called only while none are leaving: they would be lost. Gives those that arrived before, as freeing them takes longer than
-    /// the lock should be held.
-    fn leave(&mut self) -> Option<Arc<RowMap>> {
-        debug_assert!(self.leaving.is_none(), "rows that are leaving must arrive first");
-        if self.rows.is_empty() {
-            return None;
-        }
-        self.leaving = Some(Arc::new(self.rows.take()));
-        self.arrived.take()
-    }
-
-    /// The row, if it is here: none inside if it was deleted.
-    fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
-        let older = || self.leaving.as_ref().or(self.arrived.as_ref()).and_then(|older| older.get(key));
-        self.rows.get(key).or_else(older)
-    }
-
-    fn sound(&self) -> Result<(), EngineError> {
-        self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.error("write rows")))
     }
 }
 
@@ -271,12 +236,15 @@ impl Engine for RocksData {
             let _carrying = self.rows.carrying.lock();
             self.rows.settle_holding()?;
             let _outdated = self.rows.recent.write().arrived.take();
-            return self.rows.write(rocks_batch(&batch));
+            let written = self.rows.write(rocks_batch(&batch));
+            self.rows.recent.write().prefetched.forget_prefix(b"");
+            return written;
         }
         self.rows.incoming.sound()?;
         {
             let mut recent = self.rows.recent.write();
             recent.sound()?;
+            recent.prefetched.forget(&batch);
             self.memory.written.add(recent.rows.extend(batch));
             if recent.rows.bytes() <= *RECENT_BYTES.start() {
                 return Ok(());
@@ -289,6 +257,10 @@ impl Engine for RocksData {
 impl DataEngine for RocksData {
     fn latest(&self) -> Box<dyn Reader + '_> {
         Box::new(Latest(&self.rows))
+    }
+
+    fn prefetcher(&self) -> Box<dyn Reader + '_> {
+        Box::new(Prefetcher(Latest(&self.rows)))
     }
 
     fn prepare_snapshot(&self) {
@@ -345,7 +317,8 @@ impl DataEngine for RocksData {
         if at_once {
             self.rows.settle()?;
         }
-        self.rows.incoming.add(table, prefix, |to| self.log_tables.link(log_key, to))?;
+        self.rows.incoming.add(table, prefix.clone(), |to| self.log_tables.link(log_key, to))?;
+        self.rows.recent.write().prefetched.forget_prefix(&prefix);
         if at_once { self.rows.incoming.ingest() } else { Ok(()) }
     }
 
@@ -413,6 +386,23 @@ impl Reader for Latest<'_> {
     }
 }
 
+/// The same, and what it finds in RocksDB is at hand from then on.
+struct Prefetcher<'a>(Latest<'a>);
+
+impl Reader for Prefetcher<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let Latest(rows) = self.0;
+        let generation = rows.recent.read().prefetched.generation();
+        let row = self.0.get(key)?;
+        rows.recent.write().keep(key, row.clone(), generation);
+        Ok(row)
+    }
+
+    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Rows<'a> {
+        self.0.scan(start, end)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -431,6 +421,7 @@ mod tests {
         Flush,
         Loading(bool),
         Reopen,
+        Prefetch,
     }
 
     fn step() -> impl Strategy<Value = Step> {
@@ -443,6 +434,7 @@ mod tests {
             1 => Just(Step::Flush),
             1 => any::<bool>().prop_map(Step::Loading),
             1 => Just(Step::Reopen),
+            3 => Just(Step::Prefetch),
         ]
     }
 
@@ -512,6 +504,7 @@ mod tests {
                         let copy = RocksData::open_read_only(&path, &memory).unwrap();
                         holds(&*copy.snapshot(), &model);
                     }
+                    Step::Prefetch => holds(&*data.prefetcher(), &model),
                     Step::Flush => data.flush().unwrap(),
                     Step::Loading(loading) => data.set_loading(loading),
                     Step::Reopen => {
@@ -560,6 +553,27 @@ mod tests {
         data.write(deletes).unwrap();
         assert_eq!(here(5), None);
         assert_eq!(data.latest().get(&key(5)).unwrap(), None);
+    }
+
+    #[test]
+    fn prefetched_rows_are_at_hand_until_they_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let memory = SharedMemory::new(1 << 20, 64 << 20);
+        let data = RocksData::open(dir.path(), &memory, &TablesPlace::default()).unwrap();
+        let copy = || data.rows.recent.read().prefetched.get(&key(1)).cloned();
+        let table = data.table(&[(key(1), "row".into())]).unwrap();
+        let range = || WriteBatch { ops: vec![WriteOp::DeleteRange { start: key(0), end: key(9) }] };
+        let changes: [&dyn Fn() -> Result<(), EngineError>; 3] =
+            [&|| data.take_table(&table, "k".into(), b""), &|| data.write(range()), &|| {
+                data.write(batch(&[(1, Some(7))], &mut Model::new()))
+            }];
+        for (number, change) in changes.into_iter().enumerate() {
+            let before = data.prefetcher().get(&key(1)).unwrap();
+            assert_eq!(copy(), Some(before.clone()), "before change {number}");
+            change().unwrap();
+            assert_eq!(copy(), None, "after change {number}");
+            assert_ne!(data.latest().get(&key(1)).unwrap(), before);
+        }
     }
 
     #[test]

@@ -224,7 +224,7 @@ impl<M: Machine> Replica<M> {
     /// Brings the rows that a command will need into memory. Commands are applied meanwhile.
     pub fn prefetch(&self, command: &M::Command) -> Result<(), EngineError> {
         let view = self.view.read().clone();
-        let rows = MachineRows(view.db.engine.latest());
+        let rows = MachineRows(view.db.engine.prefetcher());
         view.machine.prefetch(&rows, command)
     }
 

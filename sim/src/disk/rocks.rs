@@ -188,6 +188,10 @@ impl DataEngine for Database<dyn DataEngine> {
         self.engine.latest()
     }
 
+    fn prefetcher(&self) -> Box<dyn Reader + '_> {
+        self.engine.prefetcher()
+    }
+
     fn prepare_snapshot(&self) {
         self.engine.prepare_snapshot();
     }
