@@ -39,6 +39,8 @@ use crate::net::throttle::Throttle;
 /// The layout that this software knows. (1 was never released.)
 const FORMAT: u32 = 2;
 const IDENTITY: &str = "identity";
+/// The directory with one for each replica.
+const DATA: &str = "data";
 
 /// How to open a node's directory.
 #[derive(Clone)]
@@ -141,7 +143,7 @@ impl Store {
         let (log, mark, round) = open_log(&dir, &*options.disk)?;
         let writer = LogWriter::start(log.clone(), Some(mark), round, options.writer, &options.disk, env)
             .map_err(failed("start the log's writer for"))?;
-        let data = dir.join("data");
+        let data = dir.join(DATA);
         files.create_dir_all(&data).map_err(failed("create the replicas' directory in"))?;
         sync_name(files, &data).map_err(failed("sync"))?;
         Ok(Arc::new(Self {
@@ -191,6 +193,15 @@ impl Store {
         });
         scan.map_err(|source| StoreError::io("list the replicas in the log", source))?;
         Ok(found)
+    }
+
+    /// The replicas of which anything is on this disk: [`Store::replicas`], and those whose data the log has forgotten. The latter cannot be
+    /// opened, only destroyed.
+    pub fn remains(&self) -> Result<BTreeSet<ReplicaId>, StoreError> {
+        let data = self.dir.join(DATA);
+        let listed = self.disk.files().list(&data);
+        let listed = listed.map_err(|source| StoreError::io(format!("list {}", data.display()), source))?;
+        Ok(listed.iter().filter_map(|entry| entry.name.parse().ok()).chain(self.replicas()?).collect())
     }
 
     /// Whether a replica was removed from this disk: then it is never made again. The log says so, for all else that
@@ -267,7 +278,7 @@ impl Store {
     }
 
     pub(crate) fn replica_path(&self, replica: ReplicaId) -> PathBuf {
-        self.dir.join("data").join(replica.to_string())
+        self.dir.join(DATA).join(replica.to_string())
     }
 
     /// Whether a replica's data is on this disk.
@@ -350,7 +361,7 @@ fn check_identity(
 fn create_identity(dir: &Path, options: &StoreOptions, disk: DiskId) -> Result<DiskIdentity, StoreError> {
     // The identity is written last but for `data`: where only that is missing, the creation was interrupted.
     let files = options.disk.files();
-    if files.is_dir(&dir.join("data")) {
+    if files.is_dir(&dir.join(DATA)) {
         let detail = format!("it holds data and no file {IDENTITY}");
         return Err(StoreError::corrupt(format!("data directory {}", dir.display()), detail));
     }

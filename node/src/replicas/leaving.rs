@@ -53,7 +53,7 @@ impl Replicas {
             };
             match done {
                 Ok(true) => info!(%replica, "leadership handed over"),
-                Ok(false) => info!(%replica, "nobody took over in time"),
+                Ok(false) => info!(%replica, "nobody took over"),
                 Err(error) => info!(%replica, %error, "leadership not handed over"),
             }
         });
@@ -82,7 +82,8 @@ impl Replicas {
 }
 
 async fn leave<M: Machine>(group: &Group<M>) -> Result<bool, MemberError> {
-    let done = group.hand_over().await;
+    // That is content if there is nobody to ask.
+    let done = group.hand_over().await.map(|done| done && !group.is_leader());
     if done == Ok(true) {
         group.wait_for_successor(LEAVE_MAX).await;
     }

@@ -7,7 +7,7 @@
 mod leaving;
 mod records;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use flotilla_proto::env::Environment;
 use flotilla_raft_store::{Group, GroupOptions, Leader, Peer, RaftServer, ReplicaId, Store, StoreError};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::ShardKv;
-use flotilla_types::{ConfigNum, DiskId, GroupId, Machine, MemberId, NodeId};
+use flotilla_types::{ConfigNum, GroupId, Machine, MemberId, NodeId};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -224,9 +224,10 @@ impl Replicas {
                 self.revive(replica).await;
             }
         }
+        let held = self.node.store.remains().unwrap_or_default();
         for record in &known.directory.groups {
             let gone = record.state() == GroupState::TornDown;
-            for replica in self.given_up(record, known, node, disk) {
+            for replica in self.given_up(&held, record, known) {
                 self.remove(replica).await;
             }
             for replica in own(record.going(), record, node, disk) {
@@ -250,23 +251,27 @@ impl Replicas {
     /// no more.
     fn given_up(
         &self,
+        held: &BTreeSet<ReplicaId>,
         record: &GroupRecord,
         known: &Knowledge,
-        node: NodeId,
-        disk: DiskId,
     ) -> Vec<ReplicaId> {
+        let (node, disk) = (self.node.options.node, self.node.store.identity().disk);
         // A first controller's disk is bound when its node registers.
         if record.replicas.iter().any(|replica| replica.node == node.get() && replica.disk == 0) {
             return Vec::new();
         }
         let mut stays = own_replicas(record, node, disk);
         stays.extend(own(record.going(), record, node, disk));
-        let held = self.node.store.replicas().unwrap_or_default();
         let same = |replica: &ReplicaId| {
             (replica.gid.get(), replica.incarnation.get()) == (record.gid, record.incarnation)
         };
         let known_id = |replica: &ReplicaId| replica.member.get() < known.directory.member_next;
-        held.into_iter().filter(same).filter(known_id).filter(|replica| !stays.contains(replica)).collect()
+        held.iter()
+            .copied()
+            .filter(same)
+            .filter(known_id)
+            .filter(|replica| !stays.contains(replica))
+            .collect()
     }
 
     // Whoever goes still votes until the members have changed, so it is opened again. Only a founder is made, if its node had not
@@ -400,7 +405,7 @@ impl Replicas {
         if let Some(running) = running {
             running.end(&self.node.raft).await;
         }
-        if !self.node.store.replicas().is_ok_and(|all| all.contains(&replica)) {
+        if !self.node.store.remains().is_ok_and(|all| all.contains(&replica)) {
             return;
         }
         match self.node.store.destroy_replica(replica).await {

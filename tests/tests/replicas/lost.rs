@@ -89,6 +89,40 @@ async fn b30_a_replica_that_has_stopped_on_a_living_node_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn b30_so_is_one_of_the_controller() {
+    let builder = Cluster::builder().nodes(4).shards(2).setting("node_lost_after_ms", LOST_AFTER_MS);
+    let cluster = builder.start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 3, 4])]).await;
+    ruin(&cluster, 0, 3).await;
+    wait_on(&cluster, 0, &[1, 2, 4]).await;
+    // The controller needs its new replica for this.
+    cluster.kill9(&[2]);
+    cluster.join_only(&client, &[(2, &[1, 3, 4])]).await;
+    cluster.restart(&[2]);
+    cluster.wait_settled(&client).await;
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn b30_rows_that_the_log_has_forgotten_go_once_nobody_needs_them() {
+    let cluster = Cluster::builder().shards(2).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 3])]).await;
+    let group = cluster.directory(&client).await.group(1).cloned().expect("it has joined");
+    let rows = |member| cluster.node(3).data().join(format!("data/g1-i{}-m{member}", group.incarnation));
+    // The first id is the controller's, so group 1 has no such member. Of the other, this node may not have heard yet.
+    let (former, unknown) = (rows(1), rows(1_000_000));
+    [&unknown, &former].into_iter().for_each(|dir| std::fs::create_dir(dir).expect("it can be made"));
+    eventually("they are removed", Duration::from_secs(30), async || {
+        (!former.exists()).then_some(()).ok_or_else(|| format!("{} is there", former.display()))
+    })
+    .await;
+    assert!(unknown.exists());
+    cluster.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn b30_a_stopped_replica_with_nowhere_to_go_is_named_and_made_anew_by_hand() {
     let cluster = Cluster::builder().shards(4).setting("node_lost_after_ms", LOST_AFTER_MS).start().await;
     let client = cluster.client().await;
