@@ -124,7 +124,8 @@ fn refused(machine: &ShardCtrler, message: String) -> Response {
 pub type Judge<W> = fn(&Local, &Group<ShardCtrler>, &W) -> Option<Response>;
 
 /// Why new groups that somebody asks for could not begin just now: most nodes of one are silent. If they never came back, it could
-/// neither be changed nor leave. What the state refuses anyway is left to it.
+/// neither be changed nor leave. Or an old group without a majority would get shards, as all are made equal. What the state refuses
+/// anyway is left to it.
 pub fn cannot_begin(local: &Local, controller: &Group<ShardCtrler>, join: &Join) -> Option<Response> {
     let machine = controller.machine();
     let directory = machine.directory();
@@ -134,9 +135,21 @@ pub fn cannot_begin(local: &Local, controller: &Group<ShardCtrler>, join: &Join)
             && group.nodes.iter().all(|node| directory.node(*node).is_some())
     };
     let mut new = join.groups.iter().filter(is_new);
-    let (gid, (_, why)) = new.find_map(|group| Some((group.gid, missed(local, group.gid, &group.nodes)?)))?;
-    let message =
-        format!("nodes: group {gid} would have no majority: {why}; bring it back, or name other nodes");
+    if let Some((gid, (_, why))) =
+        new.find_map(|group| Some((group.gid, missed(local, group.gid, &group.nodes)?)))
+    {
+        let message =
+            format!("nodes: group {gid} would have no majority: {why}; bring it back, or name other nodes");
+        return Some(refused(&machine, message));
+    }
+    if join.groups.is_empty() || !join.groups.iter().all(|group| is_new(&group)) {
+        return None;
+    }
+    let all = machine.live().map(|group| group.gid).chain(join.groups.iter().map(|group| group.gid));
+    let (gid, why) = unable_to_take(local, &machine, &rebalance(&machine.latest().shards, &all.collect()))?;
+    let message = format!(
+        "groups: group {gid} would get shards, too, and has no majority: {why}; bring it back, or let it leave first"
+    );
     Some(refused(&machine, message))
 }
 

@@ -60,12 +60,7 @@ async fn b28_a_group_never_loses_its_majority_to_a_wish() {
     let shard = shards_of(&config, 1)[0];
     cluster.kill9(&[4]);
     // Nodes 2 and 4 would be left, of which one is there.
-    eventually("the silence is noticed", Duration::from_secs(30), async || {
-        let care = client.admin().care().await.map_err(|error| error.to_string())?;
-        let silent = care.nodes.iter().any(|node| node.node == 4 && node.silent_ms > 5500);
-        silent.then_some(()).ok_or_else(|| format!("{:?}", care.nodes))
-    })
-    .await;
+    wait_silent(&client, 4).await;
     let run = cluster.flotilla(&["ctl", "remove-replica", "1", "3"]).await;
     run.expect(1, &["no majority", "node 4 has not been heard", "remove-replica 1 4"]);
     cluster.flotilla(&["ctl", "add-replica", "1", "4"]).await.expect(1, &["already"]);
@@ -105,6 +100,15 @@ async fn b28_a_group_never_loses_its_majority_to_a_wish() {
     cluster.finish().await;
 }
 
+async fn wait_silent(client: &Client, node: u64) {
+    eventually("the silence is noticed", Duration::from_secs(30), async || {
+        let care = client.admin().care().await.map_err(|error| error.to_string())?;
+        let silent = care.nodes.iter().any(|seen| seen.node == node && seen.silent_ms > 5500);
+        silent.then_some(()).ok_or_else(|| format!("{:?}", care.nodes))
+    })
+    .await;
+}
+
 /// Group 1 on nodes 1 to 3, group 2 on nodes 3 to 5; and a shard of the first, as the command line takes it.
 async fn two_groups() -> (Cluster, Client, String) {
     let cluster = Cluster::builder().nodes(5).shards(2).start().await;
@@ -112,6 +116,26 @@ async fn two_groups() -> (Cluster, Client, String) {
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[3, 4, 5])]).await;
     let shard = shards_of(&cluster.config(&client).await, 1)[0].to_string();
     (cluster, client, shard)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn b28_no_shard_goes_to_a_dead_group_because_another_one_joins() {
+    let cluster = Cluster::builder().nodes(4).shards(3).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[4])]).await;
+    for shard in shards_of(&cluster.config(&client).await, 2) {
+        cluster.move_only(&client, shard, 1).await;
+    }
+    cluster.wait_settled(&client).await;
+    cluster.kill9(&[4]);
+    wait_silent(&client, 4).await;
+    let run = cluster.flotilla(&["ctl", "join", "3=1,2,3"]).await;
+    run.expect(1, &["group 2 would get shards", "node 4 has not been heard", "let it leave first"]);
+    cluster.flotilla(&["ctl", "leave", "2"]).await.expect(0, &[]);
+    cluster.flotilla(&["ctl", "join", "3=1,2,3"]).await.expect(0, &[]);
+    cluster.restart(&[4]);
+    cluster.wait_settled(&client).await;
+    cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
