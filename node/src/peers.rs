@@ -230,7 +230,8 @@ impl Peers {
         timeout(SERVES_TIMEOUT, found).await.unwrap_or(false)
     }
 
-    /// Asks replicas of `gid` (the life of it that owned shards at `config`) until one answers in its own name.
+    /// Asks replicas of `gid` (the life of it that owned shards at `config`) until one answers in its own name. If none does, the failure
+    /// has the words of each; but of those that only name another as the leader if there is nothing else to say.
     pub async fn ask<T, F, Fut>(&self, gid: GroupId, config: ConfigNum, call: F) -> Result<T, Failure>
     where
         T: Asked,
@@ -239,7 +240,7 @@ impl Peers {
     {
         let mut queue = self.addresses(gid, config);
         let mut tried: Vec<String> = Vec::new();
-        let mut last = Failure(format!("no replica of group {gid} is known"));
+        let (mut failures, mut otherwise) = (Vec::new(), format!("no replica of group {gid} is known"));
         let (patience, mut timed_out) = (self.patience(gid), false);
         while !queue.is_empty() {
             let address = queue.remove(0);
@@ -255,21 +256,23 @@ impl Peers {
                     return Ok(answer);
                 }
                 Ok(Ok(answer)) => {
-                    last = Failure(format!("group {gid} at {address} is not ready: {}", answer.parts().2));
+                    let words = format!("group {gid} at {address} is not ready: {}", answer.parts().2);
+                    match answer.parts().0 {
+                        Code::WrongLeader => otherwise = words,
+                        _ => failures.push(words),
+                    }
                     queue.splice(0..0, answer.leader_address());
                 }
-                Ok(Err(status)) => last = Failure(format!("group {gid} at {address}: {}", status.message())),
+                Ok(Err(status)) => failures.push(format!("group {gid} at {address}: {}", status.message())),
                 Err(_) => {
                     timed_out = true;
-                    last = Failure(format!(
-                        "group {gid} at {address}: no answer within {} s",
-                        patience.as_secs()
-                    ));
+                    failures
+                        .push(format!("group {gid} at {address}: no answer within {} s", patience.as_secs()));
                 }
             }
             self.favourites.lock().remove(&gid);
         }
         self.note(gid, timed_out);
-        Err(last)
+        Err(Failure(if failures.is_empty() { otherwise } else { failures.join("; ") }))
     }
 }

@@ -1,6 +1,6 @@
 //! The truth about a group's shards.
 
-use flotilla_types::ShardId;
+use flotilla_types::{ConfigNum, ShardId};
 
 use crate::api::{GroupStatus, MoveStatus, ShardStatus, TransferPhase};
 use crate::kv::ShardKv;
@@ -27,8 +27,15 @@ impl ShardKv {
             bytes: state.bytes,
             sessions: state.sessions,
             version: state.counter,
-            moving: move_status(state),
+            moving: move_status(state).or_else(|| self.deletion_status(shard, state)),
         }
+    }
+
+    // It has arrived, and its old owner has yet to delete it.
+    fn deletion_status(&self, shard: ShardId, state: &ShardState) -> Option<MoveStatus> {
+        let from = self.debts.get(&(ConfigNum(state.acquired), shard))?;
+        let step = "deleting".to_owned();
+        Some(MoveStatus { peer: from.get(), config: state.acquired, step, ..MoveStatus::default() })
     }
 }
 

@@ -13,13 +13,13 @@ use flotilla_shardctrler::api::command::Kind;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
-use super::plan;
+use super::plan::{plan, unsettled};
 use crate::replicas::Replicas;
 use crate::services::care;
 
 /// How often to look.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a configuration must have stood, if the cluster's settings do not say.
+/// How long all shards must have been at rest, if the cluster's settings do not say.
 const PEACE_SECONDS: u64 = 120;
 /// So many shards move at a time.
 const MOVES_AT_A_TIME: usize = 8;
@@ -43,24 +43,34 @@ impl Sent {
     }
 }
 
+/// The configuration at which all shards are at rest, and since when.
+#[derive(Default)]
+struct Rest(Option<(u64, Instant)>);
+
+impl Rest {
+    /// How long they have been; `settled` is none while some move, however long ago that was ordered.
+    fn look(&mut self, settled: Option<u64>) -> Option<Duration> {
+        let known = self.0.filter(|(num, _)| Some(*num) == settled);
+        self.0 = known.or(settled.map(|num| (num, Instant::now())));
+        self.0.map(|(_, since)| since.elapsed())
+    }
+}
+
 /// Runs until the node stops; works while it leads the controller.
 pub async fn balance(replicas: Replicas) {
-    let (mut seen, mut sent) = ((0, Instant::now()), Sent::default());
+    let (mut rest, mut sent) = (Rest::default(), Sent::default());
     loop {
         sleep(LOOK_INTERVAL).await;
         let leading = replicas.controller().filter(Group::is_leader);
         let Some(group) = leading else {
-            seen = (0, Instant::now());
+            rest = Rest::default();
             continue;
         };
         let machine = group.machine();
         let settings = machine.directory().settings.unwrap_or_default();
-        let num = machine.latest().num;
-        if num != seen.0 {
-            seen = (num, Instant::now());
-        }
+        let rested = rest.look(unsettled(&machine).is_none().then(|| machine.latest().num));
         let peace = Duration::from_secs(settings.rebalance_pause_seconds.unwrap_or(PEACE_SECONDS));
-        if settings.auto_rebalance == Some(1) && seen.1.elapsed() >= peace {
+        if settings.auto_rebalance == Some(1) && rested >= Some(peace) {
             step(&replicas, &group, &machine, &mut sent, peace.saturating_mul(REST_FACTOR)).await;
         }
     }
@@ -130,5 +140,16 @@ mod tests {
         assert!(moves_in_an_hour(Duration::ZERO).await >= 30, "each step would move something");
         let moves = moves_in_an_hour(Duration::from_secs(PEACE_SECONDS) * REST_FACTOR).await;
         assert!((1..=4).contains(&moves), "{moves} moves of four shards");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_peace_counts_from_the_arrival() {
+        let mut rest = Rest::default();
+        let mut looks = Vec::new();
+        for settled in [Some(1), Some(1), None, None, Some(2), Some(2), Some(3)] {
+            looks.push(rest.look(settled).map(|rested| rested.as_secs()));
+            tokio::time::advance(Duration::from_secs(200)).await;
+        }
+        assert_eq!(looks, [Some(0), Some(200), None, None, Some(0), Some(200), Some(0)]);
     }
 }

@@ -17,26 +17,34 @@ const MEMORY: Duration = Duration::from_secs(30);
 pub struct Loads(Arc<Inner>);
 
 struct Inner {
-    counts: Vec<AtomicU64>,
+    counts: Vec<Count>,
     /// How many of them may be more than nothing: most clusters have a few shards.
     used: AtomicUsize,
     total: AtomicU64,
     rates: Mutex<Vec<Rate>>,
 }
 
-/// Operations a second on one shard.
+/// Operations on one shard since the last sample.
+#[derive(Default)]
+struct Count {
+    reads: AtomicU64,
+    writes: AtomicU64,
+}
+
+/// Operations a second on one shard, on average.
 #[derive(Clone, Copy, Default)]
 struct Rate {
-    average: f64,
+    reads: f64,
+    writes: f64,
     /// In the last sample.
-    latest: f64,
+    latest_writes: f64,
     /// How long it has been counted, in seconds; none: it is not led here.
     age: Option<f64>,
 }
 
 impl Default for Loads {
     fn default() -> Self {
-        let counts = (0..SHARDS_MAX).map(|_| AtomicU64::new(0)).collect();
+        let counts = (0..SHARDS_MAX).map(|_| Count::default()).collect();
         let rates = Mutex::new(vec![Rate::default(); SHARDS_MAX as usize]);
         Self(Arc::new(Inner { counts, used: AtomicUsize::new(0), total: AtomicU64::new(0), rates }))
     }
@@ -52,12 +60,13 @@ impl Inner {
 }
 
 impl Loads {
-    /// An operation on a shard arrived.
-    pub fn count(&self, shard: ShardId) {
+    /// An operation on a shard arrived; a page of a scan is one that does not write.
+    pub fn count(&self, shard: ShardId, writes: bool) {
         self.0.total.fetch_add(1, Ordering::Relaxed);
         let shard = shard.get() as usize;
         if let Some(count) = self.0.counts.get(shard) {
             self.0.use_to(shard + 1);
+            let count = if writes { &count.writes } else { &count.reads };
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -73,11 +82,15 @@ impl Loads {
         let weight = 1.0 - (-seconds / MEMORY.as_secs_f64()).exp();
         let mut rates = self.0.rates.lock();
         for (rate, count) in rates.iter_mut().zip(&self.0.counts).take(self.0.used.load(Ordering::Acquire)) {
-            rate.latest = count.swap(0, Ordering::Relaxed) as f64 / seconds;
+            let [reads, writes] =
+                [&count.reads, &count.writes].map(|count| count.swap(0, Ordering::Relaxed) as f64 / seconds);
             let age = rate.age.unwrap_or(0.0) + seconds;
             rate.age = rate.age.map(|_| age);
             // What was just begun is averaged over all of its time: it does not start from nothing.
-            rate.average += (rate.latest - rate.average) * weight.max(seconds / age);
+            let weight = weight.max(seconds / age);
+            rate.reads += (reads - rate.reads) * weight;
+            rate.writes += (writes - rate.writes) * weight;
+            rate.latest_writes = writes;
         }
     }
 
@@ -97,13 +110,13 @@ impl Loads {
     /// Operations a second, on average; none: it was not counted here for a whole sample yet.
     pub fn rate(&self, shard: ShardId) -> Option<f64> {
         let rate = self.of(shard);
-        rate.age.is_some_and(|age| age > 0.0).then_some(rate.average)
+        rate.age.is_some_and(|age| age > 0.0).then_some(rate.reads + rate.writes)
     }
 
-    /// Operations a second just now, or on average if that is more.
-    pub fn latest(&self, shard: ShardId) -> f64 {
-        let Rate { average, latest, .. } = self.of(shard);
-        latest.max(average)
+    /// Writes a second just now, or on average if that is more.
+    pub fn write_rate(&self, shard: ShardId) -> f64 {
+        let Rate { writes, latest_writes, .. } = self.of(shard);
+        latest_writes.max(writes)
     }
 }
 
@@ -115,7 +128,7 @@ mod tests {
 
     fn run(loads: &Loads, shard: ShardId, seconds: u32, per_second: u32) {
         for _ in 0..seconds {
-            (0..per_second).for_each(|_| loads.count(shard));
+            (0..per_second).for_each(|_| loads.count(shard, true));
             loads.sample(SECOND);
         }
     }
@@ -130,11 +143,11 @@ mod tests {
         loads.lead(&[3, 4].into());
         run(&loads, shard, 200, 500);
         near(loads.rate(shard), 500.0, 5.0);
-        assert!((loads.latest(shard) - 500.0).abs() < 1.0);
+        assert!((loads.write_rate(shard) - 500.0).abs() < 1.0);
         assert_eq!((loads.rate(ShardId(4)), loads.total()), (Some(0.0), 100_000));
         run(&loads, shard, 300, 0);
         near(loads.rate(shard), 0.0, 0.1);
-        loads.count(ShardId(SHARDS_MAX));
+        loads.count(ShardId(SHARDS_MAX), true);
     }
 
     #[test]
@@ -154,5 +167,15 @@ mod tests {
         loads.lead(&[3].into());
         run(&loads, shard, 1, 20);
         near(loads.rate(shard), 20.0, 1.0);
+    }
+
+    #[test]
+    fn reads_weigh_but_are_no_writes() {
+        let (loads, shard) = (Loads::default(), ShardId(3));
+        loads.lead(&[3].into());
+        (0..990).for_each(|_| loads.count(shard, false));
+        run(&loads, shard, 1, 10);
+        near(loads.rate(shard), 1000.0, 0.1);
+        near(Some(loads.write_rate(shard)), 10.0, 0.1);
     }
 }

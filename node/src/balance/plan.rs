@@ -102,13 +102,12 @@ pub fn plan(machine: &ShardCtrler, reports: &Reports, tolerance_percent: u64) ->
         0 => settings.rebalance_tolerance_percent.unwrap_or(TOLERANCE_PERCENT),
         asked => asked,
     };
-    let present =
-        || directory.groups.iter().filter(|group| group.gid != 0 && group.state() != GroupState::TornDown);
-    let live: Vec<&GroupRecord> = present().filter(|group| group.state() == GroupState::Live).collect();
+    let live: Vec<&GroupRecord> =
+        present(machine).filter(|group| group.state() == GroupState::Live).collect();
     let latest = machine.latest();
     let config = latest.num;
     let refused = |refusal| PlanRebalanceResponse { refusal, config, ..PlanRebalanceResponse::default() };
-    if let Some(group) = present().find(|group| group.settled < config) {
+    if let Some(group) = unsettled(machine) {
         return refused(format!(
             "shards are on their way: group {} has settled configuration {} of {config}; retry when they have arrived",
             group.gid, group.settled
@@ -122,6 +121,15 @@ pub fn plan(machine: &ShardCtrler, reports: &Reports, tolerance_percent: u64) ->
     let planned = plan::plan(&latest.shards, &loads, &gids, tolerance);
     let groups = live.iter().map(|group| group_load(group.gid, &latest.shards, &loads)).collect();
     PlanRebalanceResponse { config, groups, ..answer(&planned) }
+}
+
+fn present(machine: &ShardCtrler) -> impl Iterator<Item = &GroupRecord> {
+    machine.directory().groups.iter().filter(|group| group.gid != 0 && group.state() != GroupState::TornDown)
+}
+
+/// A group whose shards have not all come to rest.
+pub(super) fn unsettled(machine: &ShardCtrler) -> Option<&GroupRecord> {
+    present(machine).find(|group| group.settled < machine.latest().num)
 }
 
 fn answer(planned: &Plan) -> PlanRebalanceResponse {

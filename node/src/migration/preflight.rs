@@ -16,7 +16,7 @@ use super::dumper;
 use super::reporter::Reporter;
 use super::target;
 use crate::hosted::Hosted;
-use crate::moves::{Key, Moves};
+use crate::moves::{DELETING, Key, Moves};
 use crate::replicas::Replicas;
 use crate::services::status;
 
@@ -134,10 +134,14 @@ fn held_group(replica: &ReplicaStatus, moves: &Moves) -> Option<HeldGroup> {
         let key = Key { gid: GroupId(gid), config: ConfigNum(one.config), shard: ShardId(one.shard) };
         moves.failures(key) >= STUCK_FAILURES
     };
-    let stuck =
-        replica.moves.iter().find(is_stuck).map(|MoveProgress { shard, retries, last_error, .. }| {
-            format!("shard {shard} does not get to group {gid} after {retries} attempts: {last_error}")
-        });
+    let stuck = replica.moves.iter().find(is_stuck).map(|one| {
+        let MoveProgress { shard, from, retries, last_error, .. } = one;
+        let what = match one.step.as_str() {
+            DELETING => format!("is not deleted by group {from}"),
+            _ => format!("does not get to group {gid}"),
+        };
+        format!("shard {shard} {what} after {retries} attempts: {last_error}")
+    });
     let bytes = shards.iter().map(|shard| shard.bytes).sum();
     Some(HeldGroup { gid, leads: replica.role == "leader", bytes, stuck_move: stuck.unwrap_or_default() })
 }

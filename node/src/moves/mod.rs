@@ -20,4 +20,4 @@ pub use brake::Brake;
 pub use landing::Landings;
 pub use pace::{Pace, Slot};
 pub use pieces::Pieces;
-pub use progress::{Key, Moves, STEPS};
+pub use progress::{DELETING, Key, Moves, STEPS};

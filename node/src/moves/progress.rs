@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::kv_v1::{Chunk, MoveProgress, TransferPhase};
+use flotilla_proto::kv_v1::{Chunk, MoveProgress, ShardPhase, TransferPhase};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -20,8 +20,10 @@ const ROWS: &str = "rows";
 const SESSIONS: &str = "sessions";
 const DELTA: &str = "delta";
 const SEALING: &str = "sealing";
+/// The shard has arrived, and its old owner could not be made to delete it so far.
+pub const DELETING: &str = "deleting";
 /// The steps of a move that is under way, in their order.
-pub const STEPS: [&str; 4] = [ROWS, SESSIONS, DELTA, SEALING];
+pub const STEPS: [&str; 5] = [ROWS, SESSIONS, DELTA, SEALING, DELETING];
 
 /// Which move.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -60,6 +62,10 @@ impl Entry {
             complete: false,
             failures: 0,
         }
+    }
+
+    fn phase(&self) -> ShardPhase {
+        if self.progress.step == DELETING { ShardPhase::Gcing } else { ShardPhase::Pulling }
     }
 
     fn shown(&self) -> MoveProgress {
@@ -155,6 +161,19 @@ impl Moves {
         error.clone_into(&mut entry.progress.last_error);
     }
 
+    /// The shard has arrived, and an attempt to make its old owner delete it came to nothing. That is shown until [`Moves::deleted`].
+    pub fn not_deleted(&self, key: Key, from: GroupId, error: &str, now_ms: u64) {
+        self.failed(key, error, now_ms);
+        if let Some(entry) = self.entries.lock().get_mut(&key) {
+            (entry.progress.from, entry.progress.step) = (from.get(), DELETING.to_owned());
+        }
+    }
+
+    /// The old owner has deleted the shard.
+    pub fn deleted(&self, key: Key) {
+        self.entries.lock().remove(&key);
+    }
+
     /// How many attempts in a row came to nothing, until now; 0 also if it is over.
     pub fn failures(&self, key: Key) -> u32 {
         self.entries.lock().get(&key).map_or(0, |entry| entry.failures)
@@ -165,13 +184,13 @@ impl Moves {
         self.entries.lock().retain(|key, _| key.gid != gid);
     }
 
-    /// The moves into one group, those that ended first. `still` says which moves are under way: a last piece is applied a
+    /// The moves into one group, those that ended first. `phase` says where a move stands by the group's state: a last piece is applied a
     /// moment before [`Moves::committed`] hears of it.
-    pub fn of(&self, gid: GroupId, still: impl Fn(ShardId, ConfigNum) -> bool) -> Vec<MoveProgress> {
+    pub fn of(&self, gid: GroupId, phase: impl Fn(ShardId, ConfigNum) -> ShardPhase) -> Vec<MoveProgress> {
         let entries = self.entries.lock();
         let first = Key { gid, config: ConfigNum(0), shard: ShardId(0) };
         let own = entries.range(first..).take_while(|(key, _)| key.gid == gid);
-        let own = own.filter(|(key, _)| still(key.shard, key.config));
+        let own = own.filter(|(key, entry)| phase(key.shard, key.config) == entry.phase());
         let ended = self.ended.lock();
         let history = ended.iter().filter(|(key, _)| key.gid == gid).map(|(_, progress)| progress.clone());
         history.chain(own.map(|(_, entry)| entry.shown())).collect()
@@ -230,23 +249,27 @@ mod tests {
             moves.received(KEY, &piece(remaining, false), 100_000);
             moves.committed(KEY);
         }
-        let now = moves.of(GroupId(2), |_, _| true).remove(0);
+        let now = moves.of(GroupId(2), |_, _| ShardPhase::Pulling).remove(0);
         assert_eq!((now.bytes, now.bytes_remaining, now.bytes_per_second), (200_000, 800_000, 1_000_000));
         assert_eq!((now.eta_ms, now.took_ms, now.from, now.started_ms), (800, 200, 1, 42));
         moves.failed(KEY, "no answer", 0);
-        let now = moves.of(GroupId(2), |_, _| true).remove(0);
+        let now = moves.of(GroupId(2), |_, _| ShardPhase::Pulling).remove(0);
         assert_eq!((now.step.as_str(), now.retries, now.ended), ("rows", 1, false));
         assert_eq!((now.bytes_per_second, now.eta_ms), (0, 0), "nobody knows when it goes on");
         moves.asking(KEY, GroupId(1), true, 0);
         tokio::time::advance(Duration::from_millis(7)).await;
         moves.received(KEY, &piece(0, true), 100);
         tokio::time::advance(Duration::from_millis(3)).await;
-        assert_eq!(moves.of(GroupId(2), |_, _| false), [], "somebody looks between apply and answer");
+        assert_eq!(
+            moves.of(GroupId(2), |_, _| ShardPhase::Gcing),
+            [],
+            "somebody looks between apply and answer"
+        );
         moves.committed(KEY);
-        let ended = moves.of(GroupId(2), |_, _| false).remove(0);
+        let ended = moves.of(GroupId(2), |_, _| ShardPhase::Gcing).remove(0);
         assert_eq!((ended.pause_ms, ended.step.as_str(), ended.ended), (10, "arrived", true));
         assert_eq!((ended.took_ms, ended.last_error.as_str()), (210, ""));
-        assert_eq!(moves.of(GroupId(3), |_, _| true), []);
+        assert_eq!(moves.of(GroupId(3), |_, _| ShardPhase::Pulling), []);
     }
 
     #[test]
@@ -258,10 +281,10 @@ mod tests {
             moves.end(key, "taken back");
         }
         moves.asking(KEY, GroupId(1), false, 0);
-        assert_eq!(moves.of(GroupId(2), |_, _| true).len(), ENDED_MAX + 1);
+        assert_eq!(moves.of(GroupId(2), |_, _| ShardPhase::Pulling).len(), ENDED_MAX + 1);
         moves.forget(GroupId(2));
-        assert_eq!(moves.of(GroupId(2), |_, _| true).len(), ENDED_MAX, "forgotten for good");
+        assert_eq!(moves.of(GroupId(2), |_, _| ShardPhase::Pulling).len(), ENDED_MAX, "forgotten for good");
         (0..2000).for_each(|config| moves.failed(Key { config: ConfigNum(config), ..KEY }, "no answer", 0));
-        assert_eq!(moves.of(GroupId(2), |_, _| true).len(), ENDED_MAX + REMEMBERED_MAX);
+        assert_eq!(moves.of(GroupId(2), |_, _| ShardPhase::Pulling).len(), ENDED_MAX + REMEMBERED_MAX);
     }
 }

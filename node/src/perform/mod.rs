@@ -156,18 +156,26 @@ impl Performer<ShardKv> for KvPerformer {
     }
 
     fn recorded(&self, action: &Action) {
-        if let Action::Pull { shard, config, .. } = action {
-            self.0.committed(*shard, *config);
+        match *action {
+            Action::Pull { shard, config, .. } => self.0.committed(shard, config),
+            Action::DeleteAtSource { shard, config, .. } => self.0.moves.deleted(self.0.key(shard, config)),
+            _ => {}
         }
     }
 
     fn failed(&self, action: &Action, _failures: u32, failure: &Failure) {
-        // A deletion that is owed is shown with the shard: the move itself is over.
-        if let Action::Pull { shard, config, .. } = action {
-            let key = self.0.key(*shard, *config);
-            drop(self.0.pace.kept(key));
-            self.0.pieces.failed(*shard);
-            self.0.moves.failed(key, &failure.0, self.0.env.clock.now_ms());
+        let now_ms = self.0.env.clock.now_ms();
+        match *action {
+            Action::Pull { shard, config, .. } => {
+                let key = self.0.key(shard, config);
+                drop(self.0.pace.kept(key));
+                self.0.pieces.failed(shard);
+                self.0.moves.failed(key, &failure.0, now_ms);
+            }
+            Action::DeleteAtSource { shard, config, from } => {
+                self.0.moves.not_deleted(self.0.key(shard, config), from, &failure.0, now_ms);
+            }
+            _ => {}
         }
     }
 }

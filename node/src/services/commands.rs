@@ -73,7 +73,7 @@ impl Commands {
             return Reply { gid: gid.get(), ..Reply::refused(Code::Invalid, message) };
         }
         let Some(shard) = self.shard_of(key) else { return self.not_here(gid) };
-        self.replicas.node().loads.count(shard);
+        self.replicas.node().loads.count(shard, is_write(request));
         match timeout_at(deadline, self.attempts(&group, shard, request, deadline)).await {
             Ok(reply) => self.marked(reply),
             Err(_) => unanswered(gid),
@@ -118,6 +118,7 @@ impl Commands {
         timeout_ms: u32,
     ) -> Result<ScanPage, Reply> {
         let group = self.replicas.shards(gid).ok_or_else(|| self.not_here(gid))?;
+        self.replicas.node().loads.count(scan.shard, false);
         let query = |now_ms| Query::Scan {
             shard: scan.shard,
             start: scan.start.clone(),
@@ -164,7 +165,7 @@ impl Commands {
         deadline: Instant,
     ) -> Reply {
         let mut seen = Seen::default();
-        let writes = !matches!(request.op.as_ref().and_then(|op| op.kind.as_ref()), Some(OpKind::Get(_)));
+        let writes = is_write(request);
         let landings = &self.replicas.node().landings;
         if writes {
             self.replicas.node().brake.wait(group.id().gid, shard, deadline).await;
@@ -291,6 +292,10 @@ fn frozen_out(group: &Group<ShardKv>, write: &command::Write) -> Option<Reply> {
         Ok(Answer::Reply(refusal)) => Some(refusal),
         _ => None,
     }
+}
+
+fn is_write(request: &CommandRequest) -> bool {
+    !matches!(request.op.as_ref().and_then(|op| op.kind.as_ref()), Some(OpKind::Get(_)))
 }
 
 fn routing_key(op: &Op) -> Option<&Bytes> {

@@ -80,14 +80,15 @@ fn moves(node: &Local, id: ReplicaId, leads: bool, group: Option<&GroupStatus>) 
         let shards = group.into_iter().flat_map(|group| &group.shards);
         shards
             .filter(|status| status.shard == shard.get())
-            .map(|status| (status.phase(), status.config))
-            .next()
+            .find_map(|status| Some((status.phase(), status.moving.as_ref()?.config)))
     };
-    let pulling = |shard, config: ConfigNum| phase(shard) == Some((ShardPhase::Pulling, config.get()));
+    let phase_at = |shard, config: ConfigNum| {
+        phase(shard).filter(|(_, at)| *at == config.get()).map_or(ShardPhase::Absent, |(phase, _)| phase)
+    };
     if !leads {
         node.moves.forget(id.gid);
     }
-    let mut moves = node.moves.of(id.gid, pulling);
+    let mut moves = node.moves.of(id.gid, phase_at);
     let leaves = |shard| matches!(phase(shard), Some((ShardPhase::BePulling | ShardPhase::Sealed, _)));
     node.brake.forget(id.gid, leaves);
     moves.extend(node.brake.of(id.gid).into_iter().map(|(shard, config, slowed)| MoveProgress {

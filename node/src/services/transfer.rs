@@ -5,7 +5,7 @@ use flotilla_proto::kv_v1::{
     Code, Command, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest,
     GetShardsDataResponse, Reply, TransferAnswer, TransferPhase, command,
 };
-use flotilla_raft_store::Group;
+use flotilla_raft_store::{Group, ReadError};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Answer, Query};
 use flotilla_types::limits::{CHUNK_BYTES, MESSAGE_BYTES_MAX};
@@ -30,14 +30,14 @@ impl Commands {
         }
         let first = transfer(&group, request).await;
         let answer = match first {
-            Some(TransferAnswer::SealFirst) => match self.seal(&group, request).await {
+            Ok(TransferAnswer::SealFirst) => match self.seal(&group, request).await {
                 Ok(()) => transfer(&group, request).await,
                 Err(reply) => return from_reply(reply),
             },
             answer => answer,
         };
         match answer {
-            Some(TransferAnswer::Chunk(chunk)) => {
+            Ok(TransferAnswer::Chunk(chunk)) => {
                 if chunk.is_sealed() {
                     self.replicas().node().brake.release(gid, ShardId(request.shard));
                 } else {
@@ -48,13 +48,13 @@ impl Commands {
                 let applied = group.watch().borrow().applied.unwrap_or(0);
                 GetShardsDataResponse { chunk, crc32c, applied, ..GetShardsDataResponse::default() }
             }
-            Some(TransferAnswer::OutDated) => {
+            Ok(TransferAnswer::OutDated) => {
                 self.seen(mark::STALE_CONFIG_REFUSED);
                 refused(Code::OutDated, "the move is over here")
             }
-            Some(TransferAnswer::NotReady) => refused(Code::NotReady, "not at that configuration yet"),
-            Some(TransferAnswer::SealFirst) => refused(Code::NotReady, "the seal is not applied here yet"),
-            None => refused(Code::NotReady, "the replica cannot read"),
+            Ok(TransferAnswer::NotReady) => refused(Code::NotReady, "not at that configuration yet"),
+            Ok(TransferAnswer::SealFirst) => refused(Code::NotReady, "the seal is not applied here yet"),
+            Err(error) => refused(Code::NotReady, &format!("the replica cannot read: {error}")),
         }
     }
 
@@ -65,7 +65,7 @@ impl Commands {
             return;
         };
         let (node, shard) = (self.replicas().node(), ShardId(request.shard));
-        let rate = node.loads.latest(shard);
+        let rate = node.loads.write_rate(shard);
         node.brake.round(gid, shard, ConfigNum(request.config), cursor.rounds, rate);
     }
 
@@ -107,7 +107,10 @@ impl Commands {
     }
 }
 
-async fn transfer(group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Option<TransferAnswer> {
+async fn transfer(
+    group: &Group<ShardKv>,
+    request: &GetShardsDataRequest,
+) -> Result<TransferAnswer, ReadError> {
     let asked = usize::try_from(request.bytes_max).unwrap_or(usize::MAX);
     let query = Query::Transfer {
         shard: ShardId(request.shard),
@@ -117,9 +120,9 @@ async fn transfer(group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Opt
         bytes_max: if asked == 0 { CHUNK_BYTES } else { asked.min(MESSAGE_BYTES_MAX / 4) },
     };
     let answer = if request.gently { group.read_local_gently(query).await } else { group.read_local(query) };
-    match answer {
-        Ok(Answer::Transfer(answer)) => Some(answer),
-        _ => None,
+    match answer? {
+        Answer::Transfer(answer) => Ok(answer),
+        _ => Err(ReadError::Failed("it has answered another question".to_owned())),
     }
 }
 

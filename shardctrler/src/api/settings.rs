@@ -16,7 +16,7 @@ pub struct ClusterSettings {
     /// A group may weigh so many percent more than the average before shards are moved away from it.
     #[prost(uint64, optional, tag = "4")]
     pub rebalance_tolerance_percent: Option<u64>,
-    /// How long a configuration must have stood before shards are moved by weight without being asked for, in seconds.
+    /// How long all shards must have been at rest before some are moved by weight without being asked for, in seconds.
     #[prost(uint64, optional, tag = "5")]
     pub rebalance_pause_seconds: Option<u64>,
     /// A node that was not seen for so long is given up: its replicas are placed elsewhere; 0: never.

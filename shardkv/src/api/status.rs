@@ -64,7 +64,7 @@ pub struct MoveStatus {
     /// Bytes still to come, as the old owner last said; with `bytes_done`, the total.
     #[prost(uint64, tag = "4")]
     pub bytes_remaining: u64,
-    /// The part of the copy: rows, sessions, delta.
+    /// At the new owner rows, sessions, delta, deleting; at the old one copying, sealed.
     #[prost(string, tag = "5")]
     pub step: String,
 }

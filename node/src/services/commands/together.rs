@@ -139,7 +139,7 @@ impl Commands {
         {
             return None;
         }
-        node.loads.count(shard);
+        node.loads.count(shard, true);
         let before = self.version_before(group, shard, request.op.as_ref());
         let write = command::Write { shard: shard.get(), id: request.id, op: request.op.clone(), now_ms };
         Some((KvCommand { kind: Some(command::Kind::Write(write)) }, before))
