@@ -47,6 +47,8 @@ pub mod quiet;
 mod restores;
 pub mod run;
 pub mod say;
+#[cfg(test)]
+mod scenes_test;
 pub mod shrink;
 pub mod stage;
 pub mod store;
