@@ -392,8 +392,14 @@ struct Prefetcher<'a>(Latest<'a>);
 impl Reader for Prefetcher<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let Latest(rows) = self.0;
-        let generation = rows.recent.read().prefetched.generation();
-        let row = self.0.get(key)?;
+        let generation = {
+            let recent = rows.recent.read();
+            if let Some(row) = recent.get(key) {
+                return Ok(row.clone());
+            }
+            recent.prefetched.generation()
+        };
+        let row = rows.carried(key)?;
         rows.recent.write().keep(key, row.clone(), generation);
         Ok(row)
     }
@@ -574,6 +580,20 @@ mod tests {
             assert_eq!(copy(), None, "after change {number}");
             assert_ne!(data.latest().get(&key(1)).unwrap(), before);
         }
+    }
+
+    #[test]
+    fn a_crowded_map_goes_on_though_it_has_few_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let memory = SharedMemory::new(1 << 20, 64 << 20);
+        let data = RocksData::open(dir.path(), &memory, &TablesPlace::default()).unwrap();
+        for key in 0..10_000u32 {
+            let mut batch = WriteBatch::default();
+            batch.put(key.to_be_bytes().to_vec(), vec![7]);
+            data.write(batch).unwrap();
+        }
+        let recent = data.rows.recent.read();
+        assert!(recent.leaving.is_some() || recent.arrived.is_some());
     }
 
     #[test]
