@@ -14,6 +14,9 @@ const PARTS: usize = 8;
 /// The first error tells the most.
 const ERROR_CHARS_MAX: usize = 300;
 
+/// A gap of more nanoseconds is counted. How many there are says more than the longest, which is a matter of luck.
+const LONG_GAP: u64 = 15_000_000;
+
 /// An empty histogram of microseconds.
 pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, MICROS_MAX, DIGITS).expect("these bounds are valid")
@@ -28,6 +31,7 @@ pub struct Tally {
     /// When an operation was last acknowledged.
     last: AtomicU64,
     longest_gap: AtomicU64,
+    long_gaps: AtomicU64,
 }
 
 impl Tally {
@@ -39,6 +43,7 @@ impl Tally {
             first_error: Mutex::new(None),
             last: AtomicU64::new(start),
             longest_gap: AtomicU64::new(0),
+            long_gaps: AtomicU64::new(0),
         }
     }
 
@@ -66,6 +71,9 @@ impl Tally {
     pub fn gap_until(&self, now: u64) {
         let last = self.last.fetch_max(now, Ordering::Relaxed);
         let gap = now.saturating_sub(last);
+        if gap > LONG_GAP {
+            self.long_gaps.fetch_add(1, Ordering::Relaxed);
+        }
         if gap > self.longest_gap.load(Ordering::Relaxed) {
             self.longest_gap.fetch_max(gap, Ordering::Relaxed);
         }
@@ -93,6 +101,11 @@ impl Tally {
     /// What the first of them said.
     pub fn first_error(&self) -> Option<String> {
         self.first_error.lock().clone()
+    }
+
+    /// How often nothing was acknowledged for more than 15 ms.
+    pub fn long_gaps(&self) -> u64 {
+        self.long_gaps.load(Ordering::Relaxed)
     }
 
     /// The longest time without an acknowledgement.
@@ -123,6 +136,8 @@ mod tests {
         assert_eq!(total.value_at_quantile(0.5), 100);
         assert!((49_900..=50_100).contains(&total.max()));
         assert_eq!(tally.longest_gap(), Duration::from_millis(8));
+        [25, 40, 56].into_iter().for_each(|ms| tally.gap_until(ms * 1_000_000));
+        assert_eq!(tally.long_gaps(), 2);
     }
 
     #[test]

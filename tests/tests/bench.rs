@@ -77,6 +77,8 @@ async fn moves_are_measured() {
     let positive = ["mb_per_s", "pause_p50_ms", "pause_max_ms", "other_gap_max_ms", "baseline_gap_max_ms"];
     assert!(positive.iter().all(|field| number(&report, field) > 0.0), "{report}");
     let of_groups = ["group_gap_p50_ms", "group_gap_max_ms", "baseline_group_gap_max_ms"];
+    let late = ["hiccup_max_ms", "baseline_hiccup_max_ms"];
+    assert!(late.iter().all(|field| number(&report, field) > 0.0), "no nap ends on the dot: {report}");
     assert!(of_groups.iter().all(|field| number(&report, field) > 0.0), "{report}");
     assert!(number(&report, "pause_p50_ms") <= number(&report, "pause_max_ms"), "{report}");
     assert!(number(&report, "checks") > 1000.0 && number(&report, "violations") == 0.0, "{report}");

@@ -11,6 +11,7 @@
 //! pause: so the same is measured without a move, for as long. A move's speed counts from the request to the first
 //! acknowledgement by the new owner. Every write is noted and read back in the end.
 
+mod hiccups;
 mod idle;
 mod prober;
 mod report;
@@ -30,6 +31,7 @@ use crate::error::BenchError;
 use crate::fill::{Content, Filling, fill, read_back};
 use crate::sampler::{Base, Sampler};
 use crate::target::Target;
+use hiccups::HiccupMeter;
 use prober::{Prober, Window};
 use report::Moved;
 
@@ -259,7 +261,7 @@ async fn one_move(plan: &MovePlan, mover: &Mover, probers: [&Prober; 2]) -> Resu
     let close = |windows: [Window; 2]| windows.map(Window::close);
     // The first acknowledgement tells who has the shard; without one there would be no hand-over.
     mover.until("has acknowledged no write", || probers[0].served_by() != 0).await?;
-    let during = windows();
+    let (during, machine) = (windows(), HiccupMeter::start());
     let start = Instant::now();
     let (to, config) = mover.ask().await?;
     mover.until("is not served by its new owner", || probers[0].served_by() == to).await?;
@@ -269,10 +271,19 @@ async fn one_move(plan: &MovePlan, mover: &Mover, probers: [&Prober; 2]) -> Resu
     let (handover, writes) = (probers[0].handover(), during[0].writes());
     // What is tidied up now is the move's doing, and is not to make the baseline worse.
     tokio::time::sleep(plan.peace).await;
-    let (during, watched) = (close(during), start.elapsed());
+    let (during, hiccups, watched) = (close(during), machine.take(), start.elapsed());
     let peace = windows();
     tokio::time::sleep(watched).await;
-    Ok(Moved { took, settled, writes, handover, peace: close(peace), during })
+    Ok(Moved {
+        took,
+        settled,
+        writes,
+        handover,
+        peace: close(peace),
+        during,
+        hiccups,
+        peace_hiccups: machine.take(),
+    })
 }
 
 #[cfg(test)]

@@ -76,10 +76,19 @@ pub struct Seen {
     pub errors: u64,
     /// The longest time without an acknowledgement.
     pub gap: Duration,
+    /// How many such times were longer than 15 ms.
+    pub long_gaps: u64,
     /// The longest time in which one group acknowledged nothing. It means something only where the keys stay with their groups.
     pub group_gap: Duration,
     /// 99 of a hundred took no longer.
     pub p99_us: u64,
+}
+
+impl Seen {
+    /// The p99 in milliseconds.
+    pub fn p99_ms(&self) -> f64 {
+        self.p99_us as f64 / 1e3
+    }
 }
 
 /// A stretch of time that has not ended.
@@ -174,7 +183,8 @@ impl Window {
         let mut times = histogram();
         self.tally.drain(&mut times);
         let (writes, p99_us) = (times.len(), times.value_at_quantile(0.99));
-        Seen { writes, errors: self.tally.errors(), gap: self.tally.longest_gap(), group_gap, p99_us }
+        let (gap, long_gaps) = (self.tally.longest_gap(), self.tally.long_gaps());
+        Seen { writes, errors: self.tally.errors(), gap, long_gaps, group_gap, p99_us }
     }
 }
 

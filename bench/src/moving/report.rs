@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::hiccups::Hiccups;
 use super::prober::{Checked, Seen};
 use super::{MovePlan, mb_per_s};
 use crate::contest::middle;
@@ -24,6 +25,10 @@ pub struct Moved {
     pub peace: [Seen; 2],
     /// What was seen during it.
     pub during: [Seen; 2],
+    /// How the machine stood still during it.
+    pub hiccups: Hiccups,
+    /// The same afterwards.
+    pub peace_hiccups: Hiccups,
 }
 
 impl fmt::Display for Moved {
@@ -32,7 +37,8 @@ impl fmt::Display for Moved {
         write!(
             f,
             "served by its new owner after {:.2} s, settled after {:.2} s, hand-over {:.1} ms, longest gap {:.1} ms ({:.1} ms without a \
-             move), others' {:.1} ms ({:.1} ms), in one group {:.1} ms ({:.1} ms), their p99 {:.1} ms ({:.1} ms)",
+             move), others' {:.1} ms ({:.1} ms), in one group {:.1} ms ({:.1} ms), their p99 {:.1} ms ({:.1} ms), \
+             their gaps over 15 ms {} ({}), this machine's longest hiccup {:.1} ms ({:.1} ms)",
             self.took.as_secs_f64(),
             self.settled.as_secs_f64(),
             ms(self.handover),
@@ -42,8 +48,12 @@ impl fmt::Display for Moved {
             ms(self.peace[1].gap),
             ms(others.group_gap),
             ms(self.peace[1].group_gap),
-            others.p99_us as f64 / 1e3,
-            self.peace[1].p99_us as f64 / 1e3,
+            others.p99_ms(),
+            self.peace[1].p99_ms(),
+            others.long_gaps,
+            self.peace[1].long_gaps,
+            ms(self.hiccups.longest),
+            ms(self.peace_hiccups.longest),
         )
     }
 }
@@ -73,6 +83,18 @@ pub struct MoveReport {
     pub other_gap_p50_ms: f64,
     /// The same without moves.
     pub baseline_gap_p50_ms: f64,
+    /// How often the other shards acknowledged nothing for more than 15 ms, in all moves together.
+    pub other_long_gaps: u64,
+    /// The same without moves.
+    pub baseline_long_gaps: u64,
+    /// How often a thread of the benchmark that only naps woke more than 5 ms late, in all moves together: the machine stood still, or was very full.
+    pub hiccups: u64,
+    /// The same without moves.
+    pub baseline_hiccups: u64,
+    /// How late it woke at most, in any move.
+    pub hiccup_max_ms: f64,
+    /// The same without moves.
+    pub baseline_hiccup_max_ms: f64,
     /// The longest time in which one group acknowledged nothing for the other shards, in any move.
     pub group_gap_max_ms: f64,
     /// The same without moves.
@@ -111,8 +133,8 @@ impl MoveReport {
         let bytes = plan.shard_bytes * moved.len() as u64;
         let worst = |figure: fn(&Moved) -> f64| moved.iter().map(figure).fold(0.0, f64::max);
         let median = |figure: fn(&Moved) -> f64| middle(moved.iter().map(figure).collect());
+        let sum = |figure: fn(&Moved) -> u64| moved.iter().map(figure).sum();
         let seen = || moved.iter().flat_map(|one| one.peace.iter().chain(&one.during));
-        let p99 = |seen: &Seen| seen.p99_us as f64 / 1e3;
         Self {
             moves: u32::try_from(moved.len()).unwrap_or(u32::MAX),
             bytes,
@@ -125,6 +147,12 @@ impl MoveReport {
             baseline_gap_max_ms: worst(|one| ms(one.peace[1].gap)),
             other_gap_p50_ms: median(|one| ms(one.during[1].gap)),
             baseline_gap_p50_ms: median(|one| ms(one.peace[1].gap)),
+            other_long_gaps: sum(|one| one.during[1].long_gaps),
+            baseline_long_gaps: sum(|one| one.peace[1].long_gaps),
+            hiccups: sum(|one| one.hiccups.count),
+            baseline_hiccups: sum(|one| one.peace_hiccups.count),
+            hiccup_max_ms: worst(|one| ms(one.hiccups.longest)),
+            baseline_hiccup_max_ms: worst(|one| ms(one.peace_hiccups.longest)),
             group_gap_max_ms: worst(|one| ms(one.during[1].group_gap)),
             baseline_group_gap_max_ms: worst(|one| ms(one.peace[1].group_gap)),
             group_gap_p50_ms: median(|one| ms(one.during[1].group_gap)),
@@ -132,9 +160,9 @@ impl MoveReport {
             baseline_pause_max_ms: worst(|one| ms(one.peace[0].gap)),
             moving_writes_per_s: moved.iter().map(|one| one.writes as f64).sum::<f64>()
                 / moved.iter().map(|one| one.settled.as_secs_f64()).sum::<f64>(),
-            moving_p99_ms: moved.iter().map(|one| p99(&one.during[0])).fold(0.0, f64::max),
-            other_p99_ms: moved.iter().map(|one| p99(&one.during[1])).fold(0.0, f64::max),
-            baseline_p99_ms: moved.iter().map(|one| p99(&one.peace[1])).fold(0.0, f64::max),
+            moving_p99_ms: worst(|one| one.during[0].p99_ms()),
+            other_p99_ms: worst(|one| one.during[1].p99_ms()),
+            baseline_p99_ms: worst(|one| one.peace[1].p99_ms()),
             memory_mib,
             writes: seen().map(|seen| seen.writes).sum(),
             errors: seen().map(|seen| seen.errors).sum(),

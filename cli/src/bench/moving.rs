@@ -113,6 +113,16 @@ fn show(report: &MoveReport) -> Result<()> {
         "moving shard: longest gap {:.1} ms (p50), {:.1} ms (worst), {:.1} ms without moves; p99 {:.1} ms",
         report.pause_p50_ms, report.pause_max_ms, report.baseline_pause_max_ms, report.moving_p99_ms
     ))?;
+    show_others(report)?;
+    output::line(format_args!(
+        "{} writes acknowledged, {} failed; {} checks held",
+        report.writes,
+        report.errors,
+        report.checks - report.violations.min(report.checks)
+    ))
+}
+
+fn show_others(report: &MoveReport) -> Result<()> {
     output::line(format_args!(
         "other shards: longest gap {:.1} ms (p50), {:.1} ms (worst); without moves {:.1} ms, {:.1} ms",
         report.other_gap_p50_ms,
@@ -128,18 +138,19 @@ fn show(report: &MoveReport) -> Result<()> {
         report.baseline_group_gap_max_ms
     ))?;
     output::line(format_args!(
-        "other shards: p99 {:.1} ms, {:.1} ms without moves",
-        report.other_p99_ms, report.baseline_p99_ms
+        "other shards: p99 {:.1} ms, {:.1} ms without moves; {} gaps over 15 ms, {} without moves",
+        report.other_p99_ms, report.baseline_p99_ms, report.other_long_gaps, report.baseline_long_gaps
     ))?;
+    if report.hiccups + report.baseline_hiccups > 0 {
+        output::line(format_args!(
+            "this machine held up a thread that only naps {} times, for up to {:.1} ms; without moves {} times, {:.1} ms: gaps include that",
+            report.hiccups, report.hiccup_max_ms, report.baseline_hiccups, report.baseline_hiccup_max_ms
+        ))?;
+    }
     if report.baseline_p99_ms > BEHIND_MS {
         output::line(
             "the writers cannot keep their schedule here even without moves: lower --rate and --other-rate",
         )?;
     }
-    output::line(format_args!(
-        "{} writes acknowledged, {} failed; {} checks held",
-        report.writes,
-        report.errors,
-        report.checks - report.violations.min(report.checks)
-    ))
+    Ok(())
 }
