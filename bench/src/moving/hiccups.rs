@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 const NAP: Duration = Duration::from_millis(2);
-/// So late a thread may well be that only waits for a processor.
+/// Only later wakes are counted: up to this the thread may merely have waited for a processor.
 const LATE: Duration = Duration::from_millis(5);
 
 /// Those of a stretch of time.

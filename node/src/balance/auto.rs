@@ -43,12 +43,12 @@ impl Sent {
     }
 }
 
-/// The configuration at which all shards are at rest, and since when.
+/// The configuration that all groups have settled, and since when.
 #[derive(Default)]
-struct Rest(Option<(u64, Instant)>);
+struct Peace(Option<(u64, Instant)>);
 
-impl Rest {
-    /// How long they have been; `settled` is none while some move, however long ago that was ordered.
+impl Peace {
+    /// How long it has lasted; `settled` is none while shards move, however long ago that was ordered.
     fn look(&mut self, settled: Option<u64>) -> Option<Duration> {
         let known = self.0.filter(|(num, _)| Some(*num) == settled);
         self.0 = known.or(settled.map(|num| (num, Instant::now())));
@@ -58,20 +58,20 @@ impl Rest {
 
 /// Runs until the node stops; works while it leads the controller.
 pub async fn balance(replicas: Replicas) {
-    let (mut rest, mut sent) = (Rest::default(), Sent::default());
+    let (mut peace, mut sent) = (Peace::default(), Sent::default());
     loop {
         sleep(LOOK_INTERVAL).await;
         let leading = replicas.controller().filter(Group::is_leader);
         let Some(group) = leading else {
-            rest = Rest::default();
+            peace = Peace::default();
             continue;
         };
         let machine = group.machine();
         let settings = machine.directory().settings.unwrap_or_default();
-        let rested = rest.look(unsettled(&machine).is_none().then(|| machine.latest().num));
-        let peace = Duration::from_secs(settings.rebalance_pause_seconds.unwrap_or(PEACE_SECONDS));
-        if settings.auto_rebalance == Some(1) && rested >= Some(peace) {
-            step(&replicas, &group, &machine, &mut sent, peace.saturating_mul(REST_FACTOR)).await;
+        let lasted = peace.look(unsettled(&machine).is_none().then(|| machine.latest().num));
+        let wanted = Duration::from_secs(settings.rebalance_pause_seconds.unwrap_or(PEACE_SECONDS));
+        if settings.auto_rebalance == Some(1) && lasted >= Some(wanted) {
+            step(&replicas, &group, &machine, &mut sent, wanted.saturating_mul(REST_FACTOR)).await;
         }
     }
 }
@@ -144,10 +144,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_peace_counts_from_the_arrival() {
-        let mut rest = Rest::default();
+        let mut peace = Peace::default();
         let mut looks = Vec::new();
         for settled in [Some(1), Some(1), None, None, Some(2), Some(2), Some(3)] {
-            looks.push(rest.look(settled).map(|rested| rested.as_secs()));
+            looks.push(peace.look(settled).map(|lasted| lasted.as_secs()));
             tokio::time::advance(Duration::from_secs(200)).await;
         }
         assert_eq!(looks, [Some(0), Some(200), None, None, Some(0), Some(200), Some(0)]);

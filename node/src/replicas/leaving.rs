@@ -82,7 +82,7 @@ impl Replicas {
 }
 
 async fn leave<M: Machine>(group: &Group<M>) -> Result<bool, MemberError> {
-    // That is content if there is nobody to ask.
+    // `hand_over` also says true if there is nobody to ask.
     let done = group.hand_over().await.map(|done| done && !group.is_leader());
     if done == Ok(true) {
         group.wait_for_successor(LEAVE_MAX).await;
