@@ -100,8 +100,7 @@ impl TablesPlace {
         fs::hard_link(self.dir.lock().join(file_name(key)), to).is_ok()
     }
 
-    /// A database begins or ends to take rows that no client can read yet. While any does, tables go to the disk past the system's cache:
-    /// to fill it was a sixth of what a restore cost. Those of a shard that moves at full speed do not, as they are read in a moment.
+    /// A database begins or ends to take rows that no client can read yet. While any does, no table is written ahead of its entry.
     pub fn set_loading(&self, loading: bool) {
         match loading {
             true => self.loading.fetch_add(1, Ordering::Relaxed),
@@ -209,8 +208,7 @@ impl Tables {
 
     fn write_unfinished(&self, table: &[u8]) -> io::Result<PathBuf> {
         let unfinished = self.dir.join(UNFINISHED);
-        let way = if self.place.loading.load(Ordering::Relaxed) > 0 { Way::Direct } else { Way::Cached };
-        write_file(&unfinished, table, way, self.fsync)?;
+        write_file(&unfinished, table, Way::Direct, self.fsync)?;
         Ok(unfinished)
     }
 
@@ -227,27 +225,24 @@ impl Tables {
     }
 }
 
-/// How a table goes to the disk.
+/// How a table goes to the disk. Always past the system's cache: to fill that takes a processor longer than all else.
 #[derive(Clone, Copy)]
 pub(crate) enum Way {
-    /// Through the system's cache: quick to read again.
-    Cached,
-    /// Past it: to fill it takes a processor longer than all else.
+    /// At once.
     Direct,
-    /// Past it, and slice by slice: a sync of the log waits for one of them at most.
+    /// Slice by slice: a sync of the log waits for one of them at most.
     Gentle,
 }
 
 fn write_file(path: &Path, bytes: &[u8], way: Way, fsync: bool) -> io::Result<()> {
-    let direct = match way {
-        Way::Cached => None,
-        Way::Direct => Some(write_direct(path, bytes, usize::MAX)),
-        Way::Gentle => Some(write_direct(path, bytes, SLICE_BYTES)),
+    let slice_bytes = match way {
+        Way::Direct => usize::MAX,
+        Way::Gentle => SLICE_BYTES,
     };
-    let file = match direct {
-        Some(Ok(file)) => file,
+    let file = match write_direct(path, bytes, slice_bytes) {
+        Ok(file) => file,
         // Not every file system can. What else may have gone wrong is met here again.
-        Some(Err(_)) | None => {
+        Err(_) => {
             let mut file = File::create(path)?;
             file.write_all(bytes)?;
             file
@@ -319,14 +314,14 @@ mod tests {
             files.map(|file| file.metadata().expect("a file").ino()).collect::<Vec<_>>()
         };
         let tables = open();
-        drop(place.stage(Bytes::from(vec![1; 100]), Way::Cached));
+        drop(place.stage(Bytes::from(vec![1; 100]), Way::Direct));
         assert!(files().is_empty(), "it was never appended");
-        let table = place.stage(Bytes::from(vec![2; 100]), Way::Cached);
+        let table = place.stage(Bytes::from(vec![2; 100]), Way::Direct);
         let staged = files();
         write(&tables, |batch| batch.put(key(1), table.clone()));
         assert_eq!((files(), staged.len()), (staged, 1), "the same file");
         // Appended again, or only a part of one: the writer does it.
-        let other = place.stage(Bytes::from(vec![3; 100]), Way::Cached);
+        let other = place.stage(Bytes::from(vec![3; 100]), Way::Direct);
         write(&tables, |batch| {
             batch.put(key(2), table.clone());
             batch.put(key(3), other.slice(..50));
