@@ -137,10 +137,9 @@ pub async fn measure_moves(plan: &MovePlan, say: &dyn Fn(&str)) -> Result<MoveRe
         say(&format!("move {number} of {}: {done}", plan.moves));
         moved.push(done);
     }
-    let memory_mib = mover.memory_mib();
     let (mut moving, others) = (moving.end().await, others.end().await);
     moving.checks += read_back(client, TAG, plan.filling()).await?;
-    Ok(MoveReport::new(plan, &moved, [moving, others], memory_mib))
+    Ok(MoveReport::new(plan, &moved, [moving, others]))
 }
 
 /// A filled shard, and the two groups between which it moves.
@@ -199,8 +198,12 @@ impl Mover {
         own.filter_map(|shard| shard.moving).map(|moving| moving.bytes_done).max().unwrap_or(0)
     }
 
+    /// By how much any node's memory was above what it had when the shard was filled, at its peak since the last call.
     fn memory_mib(&self) -> Option<f64> {
-        self.memory.as_ref().map(|(base, sampler)| sampler.since(base).memory_mib())
+        let (base, sampler) = self.memory.as_ref()?;
+        let peak = sampler.since(base).memory_mib();
+        sampler.begin();
+        Some(peak)
     }
 }
 
@@ -272,7 +275,7 @@ async fn one_move(plan: &MovePlan, mover: &Mover, probers: [&Prober; 2]) -> Resu
     // What is tidied up now is the move's doing, and is not to make the baseline worse.
     tokio::time::sleep(plan.peace).await;
     let (during, hiccups, watched) = (close(during), machine.take(), start.elapsed());
-    let peace = windows();
+    let (peace, memory_mib) = (windows(), mover.memory_mib());
     tokio::time::sleep(watched).await;
     Ok(Moved {
         took,
@@ -283,6 +286,8 @@ async fn one_move(plan: &MovePlan, mover: &Mover, probers: [&Prober; 2]) -> Resu
         during,
         hiccups,
         peace_hiccups: machine.take(),
+        memory_mib,
+        peace_memory_mib: mover.memory_mib(),
     })
 }
 

@@ -29,6 +29,10 @@ pub struct Moved {
     pub hiccups: Hiccups,
     /// The same afterwards.
     pub peace_hiccups: Hiccups,
+    /// How much more memory any node had during it than before the writers began, in MiB; none: they are not on this machine.
+    pub memory_mib: Option<f64>,
+    /// The same afterwards, with whatever the move has left in caches.
+    pub peace_memory_mib: Option<f64>,
 }
 
 impl fmt::Display for Moved {
@@ -54,7 +58,11 @@ impl fmt::Display for Moved {
             self.peace[1].long_gaps,
             ms(self.hiccups.longest),
             ms(self.peace_hiccups.longest),
-        )
+        )?;
+        match self.memory_mib.zip(self.peace_memory_mib) {
+            Some((during, peace)) => write!(f, ", more memory {during:.0} MiB ({peace:.0} MiB afterwards)"),
+            None => Ok(()),
+        }
     }
 }
 
@@ -113,8 +121,10 @@ pub struct MoveReport {
     pub other_p99_ms: f64,
     /// The worst p99 of writes to other shards without moves.
     pub baseline_p99_ms: f64,
-    /// By how much the memory of any node grew at most, in MiB; none: they are not on this machine.
+    /// How much more memory any node had in any move than before the writers began, in MiB; none: they are not on this machine.
     pub memory_mib: Option<f64>,
+    /// The same between moves. That includes what they have left in caches.
+    pub between_memory_mib: Option<f64>,
     /// Writes acknowledged.
     pub writes: u64,
     /// Writes that failed.
@@ -129,7 +139,7 @@ pub struct MoveReport {
 
 impl MoveReport {
     /// Counts together; there was at least one move.
-    pub fn new(plan: &MovePlan, moved: &[Moved], checked: [Checked; 2], memory_mib: Option<f64>) -> Self {
+    pub fn new(plan: &MovePlan, moved: &[Moved], checked: [Checked; 2]) -> Self {
         let bytes = plan.shard_bytes * moved.len() as u64;
         let worst = |figure: fn(&Moved) -> f64| moved.iter().map(figure).fold(0.0, f64::max);
         let median = |figure: fn(&Moved) -> f64| middle(moved.iter().map(figure).collect());
@@ -163,7 +173,8 @@ impl MoveReport {
             moving_p99_ms: worst(|one| one.during[0].p99_ms()),
             other_p99_ms: worst(|one| one.during[1].p99_ms()),
             baseline_p99_ms: worst(|one| one.peace[1].p99_ms()),
-            memory_mib,
+            memory_mib: moved.iter().filter_map(|one| one.memory_mib).reduce(f64::max),
+            between_memory_mib: moved.iter().filter_map(|one| one.peace_memory_mib).reduce(f64::max),
             writes: seen().map(|seen| seen.writes).sum(),
             errors: seen().map(|seen| seen.errors).sum(),
             checks: checked.iter().map(|one| one.checks).sum(),

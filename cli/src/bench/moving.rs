@@ -105,6 +105,11 @@ fn show_idle(report: &IdleMoveReport) -> Result<()> {
 
 fn show(report: &MoveReport) -> Result<()> {
     show_speed(report.moves, report.bytes, report.mb_per_s, report.memory_mib)?;
+    if let Some(mib) = report.between_memory_mib {
+        output::line(format_args!(
+            "between moves: at most {mib:.0} MiB more, with what they left in caches"
+        ))?;
+    }
     output::line(format_args!(
         "moving shard: hand-over {:.1} ms (p50), {:.1} ms (worst); {:.0} writes a second while it moved",
         report.handover_p50_ms, report.handover_max_ms, report.moving_writes_per_s
