@@ -43,6 +43,7 @@ const EXTERN: &[(&str, &str)] = &[
     (".flotilla.kv.v1.ScanRow", "::flotilla_shardkv::api::ScanRow"),
     (".flotilla.kv.v1.TransferPhase", "::flotilla_shardkv::api::TransferPhase"),
     (".flotilla.kv.v1.TransferCursor", "::flotilla_shardkv::api::TransferCursor"),
+    (".flotilla.kv.v1.Watermark", "::flotilla_shardkv::api::Watermark"),
     (".flotilla.kv.v1.ShardPhase", "::flotilla_shardkv::api::ShardPhase"),
     (".flotilla.kv.v1.ShardStatus", "::flotilla_shardkv::api::ShardStatus"),
     (".flotilla.kv.v1.MoveStatus", "::flotilla_shardkv::api::MoveStatus"),

@@ -5,6 +5,8 @@
 //! where a replica that has applied the seal sees no change row beyond the cursor. Whatever older row a lagging replica
 //! sends, the row's latest change is still ahead of the cursor then. Only a cursor that is ahead of it does it not answer:
 //! it would call "nothing remains" what it has not seen, and bring the seal too early.
+//!
+//! A change that came with its row is passed over: see [`watermarks`].
 
 use bytes::Bytes;
 use flotilla_types::engine::Rows;
@@ -18,6 +20,7 @@ use crate::moves::Stand;
 use crate::rows::{Home, RowKey, TABLE_PREFIX_BYTES, Table};
 use crate::state::{BePulling, ShardState};
 use crate::values::{ChangeRow, DataRow, SessionRow, sound};
+use crate::watermarks;
 
 /// What a row costs on the wire besides its bytes.
 const ROW_OVERHEAD_BYTES: usize = 12;
@@ -26,6 +29,8 @@ const LONG_PIECE_BYTES: usize = 64 * 1024;
 /// So many changes make a piece while the copy outruns the writers. To install one the new owner reads the row that it replaces, often from
 /// disk, and all its shards wait meanwhile.
 const CHANGES_ENOUGH: usize = 128;
+/// A piece passes over so many at most that came with their rows: a few milliseconds' work.
+const PASSED_MAX: usize = 2048;
 /// A piece may end only if its round has then sent so many for each hundred that have gathered for the next: rounds must still about halve.
 const ENDS_PERCENT: u64 = 175;
 /// A rest needs more. What has gathered is an estimate: a copy that rested until it was just ahead would often be thousands behind.
@@ -114,6 +119,9 @@ impl<'r> Cutter<'r> {
     // Goes on through the phases until the piece is full or there is no more.
     fn cut(mut self, cursor: TransferCursor) -> Result<Chunk, EngineError> {
         let mut next = cursor.clone();
+        if next.phase() == TransferPhase::Rows {
+            watermarks::note(&mut next.watermarks, &next.key, self.moving.changes, self.moving.first);
+        }
         for (phase, table, kind) in [
             (TransferPhase::Rows, Table::Data, RowKind::Data),
             (TransferPhase::Sessions, Table::Session, RowKind::Session),
@@ -128,16 +136,17 @@ impl<'r> Cutter<'r> {
                 let remaining = self.estimate(next.counter);
                 return Ok(self.chunk(cursor, next, remaining, false));
             }
+            let begun = TransferCursor { watermarks: next.watermarks, ..TransferCursor::default() };
             next = if phase == TransferPhase::Rows {
-                let phase = TransferPhase::Sessions.into();
-                TransferCursor { phase, counter: next.counter, ..TransferCursor::default() }
+                TransferCursor { phase: TransferPhase::Sessions.into(), counter: next.counter, ..begun }
             } else {
                 let (phase, counter) = (TransferPhase::Delta.into(), self.moving.first);
-                TransferCursor { phase, counter, rounds: 1, ..TransferCursor::default() }
+                TransferCursor { phase, counter, rounds: 1, ..begun }
             };
         }
         self.begin_round(&mut next);
         let remaining = self.delta(&mut next)?;
+        next.watermarks.retain(|mark| mark.changes > next.counter);
         // Once sealed, the new owner is told so by the cap of rounds: from then on it asks for the last piece, whatever
         // remains, and does not send clients back here.
         if self.moving.sealed {
@@ -202,31 +211,40 @@ impl<'r> Cutter<'r> {
     // bytes that remain beyond.
     fn delta(&mut self, next: &mut TransferCursor) -> Result<u64, EngineError> {
         let mut changes = self.changes(next);
-        let (rows_before, bytes_before) = (self.piece.len(), self.bytes);
+        // Those that are passed over count for their round as if they were sent: it is as much closer to its end.
+        let (mut added, mut passed, mut bytes) = (0, 0, 0u64);
         let sent_before = next.round_bytes;
         let gathered = if self.is_far_from_the_end(next) { self.gathered(next.round_until)? } else { 0 };
         while let Some(row) = changes.next() {
             let (number, change) = decode_change(row?)?;
-            let value = self.present(&change)?;
-            let (added, bytes) = (self.piece.len() - rows_before, (self.bytes - bytes_before) as u64);
+            let has_come =
+                change.kind == RowKind::Data && watermarks::covers(&next.watermarks, &change.key, number);
+            let value = if has_come { None } else { self.present(&change)? };
             let is_ahead_by = |percent: u64| {
-                let sent = || sent_before.saturating_add(bytes) / (bytes / added as u64);
-                added > 0
+                let sent = || sent_before.saturating_add(bytes) / (bytes / (added + passed) as u64);
+                bytes > 0
                     && self.is_far_from_the_end(next)
                     && sent().saturating_mul(100) / percent >= gathered
             };
-            if added >= CHANGES_ENOUGH && is_ahead_by(ENDS_PERCENT) || !self.fits(&change.key, value.as_ref())
-            {
+            let is_enough = added >= CHANGES_ENOUGH && is_ahead_by(ENDS_PERCENT) || passed >= PASSED_MAX;
+            if is_enough || !self.fits(&change.key, value.as_ref()) {
                 // At the beginning of a round nothing has gathered yet, however fast the writers are.
                 let is_short = added <= CHANGES_ENOUGH && sent_before > 0;
                 self.may_rest = is_short && next.rounds <= 1 && is_ahead_by(RESTS_PERCENT);
                 return self.remaining(number, &change, changes);
             }
-            self.add(change.kind, change.key, value);
+            if has_come {
+                passed += 1;
+                bytes += ROW_OVERHEAD_BYTES as u64 + u64::from(change.bytes);
+            } else {
+                added += 1;
+                bytes += size(&change.key, value.as_ref()) as u64;
+                self.add(change.kind, change.key, value);
+            }
             next.counter = number;
             // What a piece takes beyond its round does not make that look longer.
             if number <= next.round_until {
-                next.round_bytes = sent_before.saturating_add((self.bytes - bytes_before) as u64);
+                next.round_bytes = sent_before.saturating_add(bytes);
             }
         }
         Ok(0)

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use flotilla_shardkv::api::command::{Kind, Seal, Write};
 use flotilla_shardkv::api::op::Op;
 use flotilla_shardkv::api::{
-    Answer, Code, Command, Query, TransferAnswer, TransferCursor, TransferPhase, WriteId,
+    Answer, Chunk, Code, Command, Query, TransferAnswer, TransferCursor, TransferPhase, WriteId,
 };
 use flotilla_shardkv::{Action, Options, ShardKv};
 use flotilla_types::engine::Rows;
@@ -88,7 +88,17 @@ fn ask(source: &Replica, cursor: TransferCursor, seal: bool, bytes_max: usize) -
     answer
 }
 
+fn piece(source: &Replica, cursor: TransferCursor, bytes_max: usize) -> Chunk {
+    let TransferAnswer::Chunk(chunk) = ask(source, cursor, false, bytes_max) else { panic!("no piece") };
+    chunk
+}
+
+/// The hardest case: no change comes with its row.
 fn chase(keys: u64, writes_per_piece: u64, bytes_max: usize) -> Chase {
+    chase_with(keys, writes_per_piece, bytes_max, false)
+}
+
+fn chase_with(keys: u64, writes_per_piece: u64, bytes_max: usize, watermarks: bool) -> Chase {
     let (mut source, mut target) = owners(keys);
     let (mut written, mut pieces, mut remaining_bytes) = (keys, 0, 0);
     let (mut all, mut rests) = (Vec::new(), 0);
@@ -99,7 +109,8 @@ fn chase(keys: u64, writes_per_piece: u64, bytes_max: usize) -> Chase {
         }
         pieces += u32::from(cursor.phase() == TransferPhase::Delta);
         assert!(pieces < 1000, "it does not end");
-        let TransferAnswer::Chunk(chunk) = ask(&source, cursor, seal, bytes_max) else { panic!("no piece") };
+        let mut chunk = piece(&source, cursor, bytes_max);
+        chunk.next.iter_mut().filter(|_| !watermarks).for_each(|next| next.watermarks.clear());
         remaining_bytes = chunk.remaining_bytes;
         rests += u32::from(chunk.may_rest);
         let (rows, insert) = (chunk.rows.len(), Command { kind: Some(Kind::InsertShards(chunk)) });
@@ -273,7 +284,6 @@ impl Reader for Watched<'_> {
 #[test]
 fn what_a_heavy_piece_will_read_is_known_before() {
     let (mut source, mut target) = owners(2000);
-    apply(&mut source, writes(2000..4000, 2000));
     let mut heavy = Vec::new();
     while let (cursor, false) = next_pull(&target) {
         let TransferAnswer::Chunk(chunk) = ask(&source, cursor, false, 3 * PIECE_BYTES) else {
@@ -291,6 +301,65 @@ fn what_a_heavy_piece_will_read_is_known_before() {
         heavy.push(is_heavy);
         drop(view);
         apply(&mut target, insert.kind);
+        // Half of the rows have come.
+        if heavy.len() == 11 {
+            apply(&mut source, writes(2000..4000, 2000));
+        }
     }
     assert!(matches!(heavy[..], [false, .., true, true]), "{heavy:?}");
+}
+
+#[test]
+fn changes_that_are_passed_over_slow_no_writers_and_hide_none_that_are_too_fast() {
+    for writes_per_piece in (50..=450).step_by(50) {
+        let Chase { all, rounds, .. } = chase_with(80_000, writes_per_piece, 256 << 10, true);
+        assert_eq!(rounds, 1, "{writes_per_piece} writes with each of {all:?}");
+    }
+    assert_eq!(chase_with(2000, 60, PIECE_BYTES, true).rounds, 7);
+}
+
+#[test]
+fn what_changes_ahead_of_the_copy_is_sent_once() {
+    const KEYS: u64 = 8000;
+    let (mut source, mut target) = owners(KEYS);
+    let (mut written, mut sent) = (KEYS, 0);
+    while let (cursor, false) = next_pull(&target) {
+        let is_base = cursor.phase() == TransferPhase::Rows;
+        let chunk = piece(&source, cursor, PIECE_BYTES);
+        sent += chunk.rows.len() as u64;
+        apply(&mut target, [Kind::InsertShards(chunk)]);
+        let more = if is_base { 20 } else { 0 };
+        apply(&mut source, writes(written..written + more, KEYS));
+        written += more;
+    }
+    let (changed, again) = (written - KEYS, sent - KEYS);
+    assert!(changed > 4000 && again < changed * 6 / 10, "of {changed} keys that changed {again} came again");
+}
+
+#[test]
+fn a_piece_passes_over_only_so_many_changes() {
+    let (mut source, mut target) = owners(10);
+    apply(&mut source, writes(10..10_000, 10_000));
+    let mut pieces = Vec::new();
+    while let (cursor, false) = next_pull(&target) {
+        let chunk = piece(&source, cursor, 4 << 20);
+        pieces.push(chunk.rows.len());
+        apply(&mut target, [Kind::InsertShards(chunk)]);
+    }
+    // All rows but the last; that and the lane; nothing; the lane's change.
+    assert!(matches!(pieces[..], [(9000..), 2, 0, 0, 0, 1]), "{pieces:?}");
+    assert_eq!(next_pull(&target).0.watermarks, [], "they are not carried through the pause");
+}
+
+#[test]
+fn a_piece_that_trusts_in_newer_rows_than_were_installed_is_not() {
+    let (mut source, mut target) = owners(100);
+    let start = next_pull(&target).0;
+    let older = piece(&source, start.clone(), PIECE_BYTES);
+    apply(&mut source, writes(100..200, 100));
+    let newer = piece(&source, start, PIECE_BYTES).next.expect("more follows");
+    assert_eq!(older.next.as_ref().map(|next| &next.key), Some(&newer.key), "both end at one place");
+    let ahead = piece(&source, newer, PIECE_BYTES);
+    apply(&mut target, [Kind::InsertShards(older.clone()), Kind::InsertShards(ahead)]);
+    assert_eq!(Some(next_pull(&target).0), older.next);
 }

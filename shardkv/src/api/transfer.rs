@@ -27,6 +27,20 @@ pub struct TransferCursor {
     /// `Delta`: how many the one before has sent.
     #[prost(uint64, tag = "7")]
     pub bytes_before: u64,
+    /// Which changes came with the data rows themselves, by ascending key. They are not sent again.
+    #[prost(message, repeated, tag = "8")]
+    pub watermarks: Vec<Watermark>,
+}
+
+/// The data rows from a key on were copied with all changes up to a number.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Watermark {
+    /// The first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    /// The number of the last change.
+    #[prost(uint64, tag = "2")]
+    pub changes: u64,
 }
 
 /// The parts of a copy, in order.
@@ -110,7 +124,7 @@ pub struct Last {
     pub floor_ms: u64,
 }
 
-/// One piece of a moving shard: at least one row (unless empty at the end), about 1 MiB.
+/// One piece of a moving shard: at least one row, unless it is the end or passes only changes that came with the rows; about 1 MiB.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Chunk {
     /// The shard.
