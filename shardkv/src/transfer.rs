@@ -120,7 +120,8 @@ impl<'r> Cutter<'r> {
     fn cut(mut self, cursor: TransferCursor) -> Result<Chunk, EngineError> {
         let mut next = cursor.clone();
         if next.phase() == TransferPhase::Rows {
-            watermarks::note(&mut next.watermarks, &next.key, self.moving.changes, self.moving.first);
+            let BePulling { changes, first, .. } = self.moving;
+            watermarks::note(&mut next.watermarks, &next.key, self.bytes_max, changes, first);
         }
         for (phase, table, kind) in [
             (TransferPhase::Rows, Table::Data, RowKind::Data),

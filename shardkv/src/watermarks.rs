@@ -16,11 +16,14 @@ use crate::api::Watermark;
 
 /// Each piece carries them twice, so there are no more than so many...
 const WATERMARKS_MAX: usize = 32;
+/// ... one for so many bytes that a piece may have, but at least one...
+const PIECE_BYTES_EACH: usize = 1024;
 /// ... with keys of so many bytes together: two of the longest.
 const KEYS_BYTES_MAX: usize = 2 * flotilla_types::limits::KEY_BYTES_MAX;
 
-/// A piece of rows that begins at `key` is cut with all changes up to `changes`. Those of this move begin after `first`.
-pub(crate) fn note(marks: &mut Vec<Watermark>, key: &Bytes, changes: u64, first: u64) {
+/// A piece of rows that begins at `key`, of up to `bytes_max`, is cut with all changes up to `changes`. Those of this move begin after `first`.
+pub(crate) fn note(marks: &mut Vec<Watermark>, key: &Bytes, bytes_max: usize, changes: u64, first: u64) {
+    let count_max = (bytes_max / PIECE_BYTES_EACH).clamp(1, WATERMARKS_MAX);
     marks.truncate(WATERMARKS_MAX);
     // A replica that lags has cut it: what was said of all later keys is no longer true.
     marks.iter_mut().for_each(|mark| mark.changes = mark.changes.min(changes));
@@ -29,7 +32,7 @@ pub(crate) fn note(marks: &mut Vec<Watermark>, key: &Bytes, changes: u64, first:
         marks.push(Watermark { key: Bytes::copy_from_slice(key), changes });
     }
     let keys_bytes = |marks: &[Watermark]| marks.iter().map(|mark| mark.key.len()).sum::<usize>();
-    while marks.len() > WATERMARKS_MAX || keys_bytes(marks) > KEYS_BYTES_MAX {
+    while marks.len() > count_max || keys_bytes(marks) > KEYS_BYTES_MAX {
         // The one whose neighbours are closest says least.
         let span = |at: &usize| {
             let before = at.checked_sub(1).map_or(first, |before| marks[before].changes);
@@ -51,6 +54,8 @@ mod tests {
 
     use super::*;
 
+    const LONG: usize = 1 << 20;
+
     fn key(piece: usize, len: usize) -> Bytes {
         format!("{piece:0len$}").into()
     }
@@ -62,12 +67,14 @@ mod tests {
         fn no_row_is_said_to_be_newer_than_its_piece(
             lags in prop::collection::vec(0u64..50, 1..100),
             len in prop_oneof![Just(4), Just(4096)],
+            bytes_max in prop_oneof![Just(1), Just(5000), Just(LONG)],
         ) {
             let moments: Vec<u64> = lags.iter().zip(5..).map(|(lag, piece)| 10 * piece - lag).collect();
             let mut marks = Vec::new();
             for (piece, moment) in moments.iter().enumerate() {
-                note(&mut marks, &key(2 * piece, len), *moment, 0);
+                note(&mut marks, &key(2 * piece, len), bytes_max, *moment, 0);
                 prop_assert!(marks.len() <= WATERMARKS_MAX.min(KEYS_BYTES_MAX / len));
+                prop_assert!(marks.len() <= bytes_max.div_ceil(PIECE_BYTES_EACH));
             }
             for row in 0..2 * moments.len() {
                 prop_assert!(!covers(&marks, &key(row, len), moments[row / 2] + 1), "row {}", row);
@@ -78,7 +85,7 @@ mod tests {
     #[test]
     fn few_of_them_tell_nearly_all_of_many_pieces() {
         let mut marks = Vec::new();
-        (0..10_000).for_each(|piece| note(&mut marks, &key(piece, 5), piece as u64, 0));
+        (0..10_000).for_each(|piece| note(&mut marks, &key(piece, 5), LONG, piece as u64, 0));
         for piece in 700..10_000 {
             assert!(covers(&marks, &key(piece, 5), piece as u64 - 700), "piece {piece} of {marks:?}");
         }
@@ -87,7 +94,7 @@ mod tests {
     #[test]
     fn there_are_none_while_nobody_writes() {
         let mut marks = Vec::new();
-        (0..10).for_each(|piece| note(&mut marks, &key(piece, 1), 7, 7));
+        (0..10).for_each(|piece| note(&mut marks, &key(piece, 1), LONG, 7, 7));
         assert_eq!(marks, []);
     }
 }

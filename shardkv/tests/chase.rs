@@ -325,10 +325,10 @@ fn what_changes_ahead_of_the_copy_is_sent_once() {
     let (mut written, mut sent) = (KEYS, 0);
     while let (cursor, false) = next_pull(&target) {
         let is_base = cursor.phase() == TransferPhase::Rows;
-        let chunk = piece(&source, cursor, PIECE_BYTES);
+        let chunk = piece(&source, cursor, 32 << 10);
         sent += chunk.rows.len() as u64;
         apply(&mut target, [Kind::InsertShards(chunk)]);
-        let more = if is_base { 20 } else { 0 };
+        let more = if is_base { 160 } else { 0 };
         apply(&mut source, writes(written..written + more, KEYS));
         written += more;
     }
