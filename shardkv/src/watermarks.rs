@@ -7,7 +7,7 @@
 //!   change 500 of r      is not: r was copied after it
 //! ```
 //!
-//! Where writes fall evenly that is more than half of what changes while the rows are copied. A watermark may be left out or lowered at any
+//! Where writes fall evenly that is about half of what changes while the rows are copied. A watermark may be left out or lowered at any
 //! time: then more is sent. It must never be higher than the moment of any piece from its key on.
 
 use bytes::Bytes;

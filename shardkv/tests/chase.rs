@@ -226,9 +226,7 @@ fn the_last_piece_is_cut_from_single_rows_unless_it_is_long() {
     // A write is two changes.
     for (count, is_brief) in [(0, true), (1, true), (512, true), (513, false)] {
         let (mut source, mut target) = owners(10);
-        let TransferAnswer::Chunk(rows) = ask(&source, next_pull(&target).0, false, PIECE_BYTES) else {
-            panic!("no piece")
-        };
+        let rows = piece(&source, next_pull(&target).0, PIECE_BYTES);
         apply(&mut target, [Kind::InsertShards(rows)]);
         let cursor = Some(next_pull(&target).0);
         apply(&mut source, writes(10..10 + count, 300));
@@ -261,7 +259,7 @@ fn changes_from_before_the_round_are_not_cut_in_the_middle_of_other_work() {
         let query = Query::Transfer { shard, config, cursor: Some(cursor.clone()), seal: false, bytes_max };
         briefs.push(source.kv.is_brief(&query));
         assert!(briefs.len() < 100, "none is brief");
-        let TransferAnswer::Chunk(chunk) = ask(&source, cursor, false, bytes_max) else { panic!("no piece") };
+        let chunk = piece(&source, cursor, bytes_max);
         assert_eq!(chunk.rows.is_empty(), briefs.contains(&true), "piece {}", briefs.len());
         apply(&mut target, [Kind::InsertShards(chunk)]);
     }
@@ -286,9 +284,7 @@ fn what_a_heavy_piece_will_read_is_known_before() {
     let (mut source, mut target) = owners(2000);
     let mut heavy = Vec::new();
     while let (cursor, false) = next_pull(&target) {
-        let TransferAnswer::Chunk(chunk) = ask(&source, cursor, false, 3 * PIECE_BYTES) else {
-            panic!("no piece")
-        };
+        let chunk = piece(&source, cursor, 3 * PIECE_BYTES);
         let insert = Command { kind: Some(Kind::InsertShards(chunk)) };
         let view = target.engine.view();
         let [before, then] = [(); 2].map(|()| Watched(&view, RefCell::default()));
