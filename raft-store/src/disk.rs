@@ -97,7 +97,7 @@ impl Disk for RocksDisk {
     }
 
     fn stage_table(&self, table: Bytes) -> Bytes {
-        self.tables.stage(table, Way::Direct)
+        self.tables.stage(table, Way::AtOnce)
     }
 
     fn stage_table_gently(&self, table: Bytes) -> Bytes {

@@ -287,7 +287,7 @@ async fn one_move(plan: &MovePlan, mover: &Mover, probers: [&Prober; 2]) -> Resu
         hiccups,
         peace_hiccups: machine.take(),
         memory_mib,
-        peace_memory_mib: mover.memory_mib(),
+        between_memory_mib: mover.memory_mib(),
     })
 }
 

@@ -32,7 +32,7 @@ pub struct Moved {
     /// How much more memory any node had during it than before the writers began, in MiB; none: they are not on this machine.
     pub memory_mib: Option<f64>,
     /// The same afterwards, with whatever the move has left in caches.
-    pub peace_memory_mib: Option<f64>,
+    pub between_memory_mib: Option<f64>,
 }
 
 impl fmt::Display for Moved {
@@ -59,7 +59,7 @@ impl fmt::Display for Moved {
             ms(self.hiccups.longest),
             ms(self.peace_hiccups.longest),
         )?;
-        match self.memory_mib.zip(self.peace_memory_mib) {
+        match self.memory_mib.zip(self.between_memory_mib) {
             Some((during, peace)) => write!(f, ", more memory {during:.0} MiB ({peace:.0} MiB afterwards)"),
             None => Ok(()),
         }
@@ -174,7 +174,7 @@ impl MoveReport {
             other_p99_ms: worst(|one| one.during[1].p99_ms()),
             baseline_p99_ms: worst(|one| one.peace[1].p99_ms()),
             memory_mib: moved.iter().filter_map(|one| one.memory_mib).reduce(f64::max),
-            between_memory_mib: moved.iter().filter_map(|one| one.peace_memory_mib).reduce(f64::max),
+            between_memory_mib: moved.iter().filter_map(|one| one.between_memory_mib).reduce(f64::max),
             writes: seen().map(|seen| seen.writes).sum(),
             errors: seen().map(|seen| seen.errors).sum(),
             checks: checked.iter().map(|one| one.checks).sum(),

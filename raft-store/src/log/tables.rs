@@ -208,7 +208,7 @@ impl Tables {
 
     fn write_unfinished(&self, table: &[u8]) -> io::Result<PathBuf> {
         let unfinished = self.dir.join(UNFINISHED);
-        write_file(&unfinished, table, Way::Direct, self.fsync)?;
+        write_file(&unfinished, table, Way::AtOnce, self.fsync)?;
         Ok(unfinished)
     }
 
@@ -228,15 +228,15 @@ impl Tables {
 /// How a table goes to the disk. Always past the system's cache: to fill that takes a processor longer than all else.
 #[derive(Clone, Copy)]
 pub(crate) enum Way {
-    /// At once.
-    Direct,
+    /// In one request.
+    AtOnce,
     /// Slice by slice: a sync of the log waits for one of them at most.
     Gentle,
 }
 
 fn write_file(path: &Path, bytes: &[u8], way: Way, fsync: bool) -> io::Result<()> {
     let slice_bytes = match way {
-        Way::Direct => usize::MAX,
+        Way::AtOnce => usize::MAX,
         Way::Gentle => SLICE_BYTES,
     };
     let file = match write_direct(path, bytes, slice_bytes) {
@@ -314,14 +314,14 @@ mod tests {
             files.map(|file| file.metadata().expect("a file").ino()).collect::<Vec<_>>()
         };
         let tables = open();
-        drop(place.stage(Bytes::from(vec![1; 100]), Way::Direct));
+        drop(place.stage(Bytes::from(vec![1; 100]), Way::AtOnce));
         assert!(files().is_empty(), "it was never appended");
-        let table = place.stage(Bytes::from(vec![2; 100]), Way::Direct);
+        let table = place.stage(Bytes::from(vec![2; 100]), Way::AtOnce);
         let staged = files();
         write(&tables, |batch| batch.put(key(1), table.clone()));
         assert_eq!((files(), staged.len()), (staged, 1), "the same file");
         // Appended again, or only a part of one: the writer does it.
-        let other = place.stage(Bytes::from(vec![3; 100]), Way::Direct);
+        let other = place.stage(Bytes::from(vec![3; 100]), Way::AtOnce);
         write(&tables, |batch| {
             batch.put(key(2), table.clone());
             batch.put(key(3), other.slice(..50));
