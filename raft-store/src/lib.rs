@@ -38,6 +38,7 @@ mod ids;
 mod log;
 mod net;
 mod obsolete;
+mod processors;
 mod raft_types;
 mod rocks;
 mod runtime;

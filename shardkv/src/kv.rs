@@ -203,6 +203,11 @@ impl Machine for ShardKv {
         Self::is_bulk(command)
     }
 
+    // Not the steps of a move: all writers of its shard may be waiting for one.
+    fn may_linger(command: &Command) -> bool {
+        matches!(&command.kind, Some(Kind::Write(_)))
+    }
+
     fn is_heavy(command: &Command) -> bool {
         matches!(&command.kind, Some(Kind::InsertShards(chunk)) if crate::install::is_heavy(chunk))
     }

@@ -12,7 +12,8 @@ use flotilla_proto::faults::mark;
 use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::machine::Life;
 use crate::net::MachineId;
@@ -166,6 +167,25 @@ async fn b15_a_move_pauses_its_shard_for_a_few_commits_and_no_other() {
     sleep(Duration::from_secs(1)).await;
     let [moving, other] = scene.gaps_ms();
     assert!(moving <= 50 && other <= 15, "gaps of {moving} ms, and {other} ms in the other shard");
+}
+
+#[tokio::test(start_paused = true)]
+async fn writers_that_come_one_by_one_share_entries() {
+    let scene = Scene::set(1, Settings::default()).await;
+    let applied = || scene.target().expect("somebody leads").applied;
+    let keys = (0..).map(|number| format!("single-{number}"));
+    let keys = keys.filter(|key| shard_of_key(key.as_bytes(), 2) == scene.shards[1].shard);
+    let (before, began, mut writes) = (applied(), Instant::now(), JoinSet::new());
+    for (number, key) in (0..3000).zip(keys) {
+        sleep_until(began + Duration::from_millis(number / 3)).await;
+        let (client, sent) = (scene.client.clone(), Instant::now());
+        writes.spawn(async move { client.put(key, "x").await.map(|_| sent.elapsed()).expect("a write") });
+    }
+    let slowest = writes.join_all().await.into_iter().max().expect("there were some").as_millis();
+    let entries = applied() - before;
+    assert!(entries <= 400 && slowest <= 15, "{entries} entries in a second, and a write of {slowest} ms");
+    sleep(Duration::from_secs(2)).await;
+    assert!(scene.gaps_ms()[1] <= 15, "the few that stay do not wait for those that have gone");
 }
 
 #[tokio::test(start_paused = true)]

@@ -74,6 +74,13 @@ pub trait Machine: Clone + Send + Sync + 'static {
         false
     }
 
+    /// Whether a busy group may hold a command for a few milliseconds, so that others share its entry. Any other goes at once, and takes
+    /// those along that are held.
+    fn may_linger(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Parts a command from the rows that it brings, if they have at least so many bytes.
     fn part(&self, command: &Self::Command, bytes_min: usize) -> Option<Bulk<Self::Command>> {
         let _ = (command, bytes_min);

@@ -41,6 +41,7 @@ mod amnesia;
 mod bulk;
 pub(crate) mod heartbeat;
 mod keeper;
+mod linger;
 pub mod members;
 mod open;
 pub mod options;

@@ -1,4 +1,5 @@
-//! Proposing: commands that arrive while entries are under way share the next entry; an idle group makes none wait.
+//! Proposing: commands that arrive while entries are under way share the next entry; an idle group makes none wait, a busy one may
+//! ([`super::linger`]).
 //!
 //! ```text
 //!   propose -> bounded queue -> coalescer: drain -> one entry (at most `entries_in_flight` under way) -> openraft
@@ -6,6 +7,7 @@
 //!      '----------------------------------- responses, in the entry's order <-----------------------------'
 //! ```
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,19 +15,22 @@ use bytes::Bytes;
 use flotilla_proto::faults::{Faults, site};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::{Machine, Wire};
+use futures::future::{FutureExt, OptionFuture};
 use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::Raft;
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::impls::ProgressResponder;
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
+use super::linger::Linger;
 use super::options::{GroupLimits, RaftTimings};
 use super::progress::{Progress, Role};
 use crate::data::state_machine::StateMachine;
 use crate::error::{Leader, ProposeError, describe};
 use crate::log::writer::LogWriter;
+use crate::processors;
 use crate::raft_types::{C, Commands};
 
 /// What an overloaded caller is told to wait.
@@ -39,6 +44,8 @@ struct Proposal<M: Machine> {
     /// What the only command brings; empty: nothing.
     table: Bytes,
     bytes: usize,
+    /// Whether all of the commands [may wait](Machine::may_linger) for others.
+    may_linger: bool,
     queued: Instant,
     reply: oneshot::Sender<Reply<M>>,
     _room: OwnedSemaphorePermit,
@@ -70,7 +77,7 @@ impl<M: Machine> Proposals<M> {
         let limits = limits.clone();
         let proposals =
             Self { queue, room, progress, limits: limits.clone(), writer, faults: faults.clone() };
-        let coalescer = Coalescer { raft, queued, waiting: None, limits, patience, faults };
+        let coalescer = Coalescer { raft, queued, waiting: VecDeque::new(), limits, patience, faults };
         (proposals, coalescer.run())
     }
 
@@ -91,6 +98,7 @@ impl<M: Machine> Proposals<M> {
     async fn submit(&self, commands: Vec<M::Command>, table: Bytes) -> Reply<M> {
         self.check_leader()?;
         let flat = commands.iter().all(M::is_flat);
+        let may_linger = !commands.is_empty() && commands.iter().all(M::may_linger);
         let commands: Vec<Bytes> = commands.iter().map(Wire::to_bytes).collect();
         let bytes = table.len() + commands.iter().map(|command| command.len() + 8).sum::<usize>();
         let limit = self.limits.command_bytes_max.min(self.limits.queue_bytes_max);
@@ -107,7 +115,7 @@ impl<M: Machine> Proposals<M> {
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
         let _room = self.room.clone().try_acquire_many_owned(permits).map_err(|_| full())?;
         let (reply, wait) = oneshot::channel();
-        let proposal = Proposal { commands, table, bytes, queued: Instant::now(), reply, _room };
+        let proposal = Proposal { commands, table, bytes, may_linger, queued: Instant::now(), reply, _room };
         match self.queue.try_send(proposal) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(_)) => return Err(full()),
@@ -147,8 +155,8 @@ fn check_readable<M: Machine>(commands: &[Bytes]) -> Result<(), ProposeError> {
 struct Coalescer<M: Machine> {
     raft: Raft<C, StateMachine<M>>,
     queued: mpsc::Receiver<Proposal<M>>,
-    /// Taken from the queue, for the next entry: it did not fit into the last.
-    waiting: Option<Proposal<M>>,
+    /// Taken from the queue, for the next entry: they linger, or did not fit into the last.
+    waiting: VecDeque<Proposal<M>>,
     limits: GroupLimits,
     patience: Duration,
     faults: Faults,
@@ -158,34 +166,50 @@ impl<M: Machine> Coalescer<M> {
     async fn run(mut self) {
         let mut under_way = FuturesUnordered::new();
         let in_flight = self.limits.entries_in_flight.max(1);
+        let mut linger = Linger::new(Instant::now());
         loop {
             let free = under_way.len() < in_flight;
+            let until = self.lingers_until(&linger);
             tokio::select! {
                 biased;
-                Some(()) = under_way.next() => {}
-                first = next(&mut self.waiting, &mut self.queued), if free => match first {
-                    Some(first) => {
-                        // What has arrived on other connections is read meanwhile, and joins the entry.
-                        tokio::task::yield_now().await;
-                        let entry = self.entry(first);
-                        if !entry.is_empty() {
-                            under_way.push(write(self.raft.clone(), entry, self.patience));
-                        }
+                Some((commands, took)) = under_way.next() => linger.answered(commands, took),
+                () = std::future::ready(()), if free && until.is_none() && !self.waiting.is_empty() => {
+                    // What has arrived on other connections is read meanwhile, and joins the entry.
+                    tokio::task::yield_now().await;
+                    let entry = self.entry();
+                    if !entry.is_empty() {
+                        let (commands, now) = (count(&entry), Instant::now());
+                        linger.sent(commands, now);
+                        let written = write(self.raft.clone(), entry, self.patience);
+                        under_way.push(written.map(move |()| (commands, now.elapsed())));
                     }
+                }
+                proposal = self.queued.recv(), if free => match proposal {
+                    Some(proposal) => self.waiting.push_back(proposal),
+                    // Whoever waits for an answer holds the queue open: nobody misses those that linger.
                     None => break,
                 },
+                Some(()) = OptionFuture::from(until.map(sleep_until)) => {}
             }
         }
         while under_way.next().await.is_some() {}
     }
 
+    /// Until when those that wait do so for more; none: there are none, or they go as soon as there is room.
+    fn lingers_until(&self, linger: &Linger) -> Option<Instant> {
+        if self.waiting.is_empty() || !self.waiting.iter().all(|proposal| proposal.may_linger) {
+            return None;
+        }
+        let bytes = self.waiting.iter().map(|proposal| proposal.bytes).sum();
+        linger.until(count(&self.waiting), bytes, Instant::now()).filter(|_| processors::are_busy())
+    }
+
     /// What is queued, up to the bounds of an entry. Proposals nobody waits for any more are dropped.
-    fn entry(&mut self, first: Proposal<M>) -> Vec<Proposal<M>> {
+    fn entry(&mut self) -> Vec<Proposal<M>> {
         let (mut entry, mut bytes, mut commands) = (Vec::new(), 0, 0);
         let tiny = self.faults.fires(site::TINY_ENTRY);
         let now = Instant::now();
-        let mut next = Some(first);
-        while let Some(proposal) = next {
+        while let Some(proposal) = self.waiting.pop_front().or_else(|| self.queued.try_recv().ok()) {
             if now.saturating_duration_since(proposal.queued) > self.patience {
                 let _ = proposal.reply.send(Err(ProposeError::Overloaded { retry_after_ms: RETRY_AFTER_MS }));
             } else if !proposal.reply.is_closed() {
@@ -194,7 +218,7 @@ impl<M: Machine> Coalescer<M> {
                     && bytes + proposal.bytes <= self.limits.entry_bytes
                     && commands + proposal.commands.len() <= self.limits.entry_commands_max;
                 if !fits && !entry.is_empty() {
-                    self.waiting = Some(proposal);
+                    self.waiting.push_front(proposal);
                     break;
                 }
                 bytes += proposal.bytes;
@@ -205,20 +229,14 @@ impl<M: Machine> Coalescer<M> {
                     break;
                 }
             }
-            next = self.queued.try_recv().ok();
         }
         entry
     }
 }
 
-async fn next<M: Machine>(
-    waiting: &mut Option<Proposal<M>>,
-    queued: &mut mpsc::Receiver<Proposal<M>>,
-) -> Option<Proposal<M>> {
-    match waiting.take() {
-        Some(proposal) => Some(proposal),
-        None => queued.recv().await,
-    }
+/// How many commands they have.
+fn count<'p, M: Machine>(proposals: impl IntoIterator<Item = &'p Proposal<M>>) -> usize {
+    proposals.into_iter().map(|proposal| proposal.commands.len()).sum()
 }
 
 /// Writes one entry and answers its proposals.
