@@ -159,4 +159,4 @@ report "  and $IDLE_SECONDS s later" "$(per_node written_bytes)"
 report "idle: memory, resident kB of each node" "$(per_node resident_kb)"
 report "idle: disk, kB of each node" "$(per_node disk_kb)"
 "$FLOTILLA" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES"
-"$FLOTILLA" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES" --filled --idle
+"$FLOTILLA" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES" --filled --idle --peace 8s

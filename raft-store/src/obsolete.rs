@@ -49,7 +49,7 @@ fn look_forever() {
     loop {
         std::thread::sleep(LOOK_INTERVAL);
         let watched = WATCHED.lock().clone();
-        let held_max = unlink::open_files_max() / watched.len().max(1);
+        let held_max = unlink::open_files_max() / 2 / watched.len().max(1);
         watched.iter().filter_map(Weak::upgrade).for_each(|tables| tables.lock().look(held_max));
     }
 }
@@ -127,7 +127,7 @@ mod tests {
             fs::remove_file(path(name)).expect("removed");
             tables.look(3);
         }
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + Duration::from_secs(60);
         while grown.slices() > 1 {
             assert!(Instant::now() < deadline, "an obsolete table keeps its space");
             std::thread::sleep(Duration::from_millis(5));

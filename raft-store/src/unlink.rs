@@ -14,24 +14,37 @@ use std::sync::LazyLock;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+use rustix::fs::fstatvfs;
 use rustix::process::{Resource, getrlimit};
 
 /// Smaller files are freed on the spot...
 const LARGE_BYTES: u64 = 256 * 1024;
 /// ... and so is any while so many wait, or this part of the files that the process may have open.
 const WAITING_MAX: u64 = 4096;
-const OPEN_FILES_PART: u64 = 32;
+const OPEN_FILES_PART: u64 = 16;
 /// Files of this size and more are cut down. Tables that come in bulk are smaller, and many.
 pub(crate) const CUT_BYTES: u64 = 6 * 1024 * 1024;
 /// So much of them is freed at a time.
 const SLICE_BYTES: u64 = 2 * 1024 * 1024;
 /// A rest is so many times as long as it took to free the slice before.
-const REST_FACTOR: u32 = 9;
-/// No file waits longer for rests: its space may be needed.
-const DELAY_MAX: Duration = Duration::from_secs(10);
+const REST_FACTOR: u32 = 29;
+/// No file waits longer for rests: its space may be needed...
+const DELAY_MAX: Duration = Duration::from_secs(20);
+/// ... and none at all while what waits is more than this part of the space that is left, or nearly as many files as may wait.
+const SPACE_PART: u64 = 8;
 
-/// Files without names, and since when.
-static NAMELESS: LazyLock<SyncSender<(File, Instant)>> = LazyLock::new(|| {
+static BACKLOG: Mutex<Backlog> = Mutex::new(Backlog { files: 0, bytes: 0 });
+
+/// A file without a name.
+struct Nameless {
+    file: File,
+    bytes: u64,
+    since: Instant,
+}
+
+/// Those that wait.
+static NAMELESS: LazyLock<SyncSender<Nameless>> = LazyLock::new(|| {
     let (sender, files) = sync_channel(open_files_max());
     let thread = std::thread::Builder::new().name("flotilla-unlink".to_owned());
     if let Err(error) = thread.spawn(move || free(&files)) {
@@ -46,11 +59,46 @@ pub(crate) fn open_files_max() -> usize {
     WAITING_MAX.min(allowed / OPEN_FILES_PART) as usize
 }
 
-fn free(files: &Receiver<(File, Instant)>) {
-    for (file, since) in files {
+fn free(files: &Receiver<Nameless>) {
+    for Nameless { file, mut bytes, since } in files {
+        let space = fstatvfs(&file).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+        let bound = Backlog { files: open_files_max() * 7 / 8, bytes: space / SPACE_PART };
         cut_down(file, |took| {
-            std::thread::sleep((took * REST_FACTOR).min(DELAY_MAX.saturating_sub(since.elapsed())));
+            let slice_bytes = bytes.min(SLICE_BYTES);
+            bytes -= slice_bytes;
+            let rest = BACKLOG.lock().freed(slice_bytes, took, since.elapsed(), &bound);
+            std::thread::sleep(rest);
         });
+        BACKLOG.lock().remove(bytes);
+    }
+}
+
+/// What waits to be freed, with what is left of the file that is being freed.
+struct Backlog {
+    files: usize,
+    bytes: u64,
+}
+
+impl Backlog {
+    fn add(&mut self, bytes: u64) {
+        (self.files, self.bytes) = (self.files + 1, self.bytes + bytes);
+    }
+
+    fn remove(&mut self, bytes: u64) {
+        (self.files, self.bytes) = (self.files - 1, self.bytes - bytes);
+    }
+
+    /// A slice of the oldest file, which has that `age`, took so long: how long to rest. Not at all beyond `bound`.
+    ///
+    /// Each slice has its share of the time that is left: if the first ones rested as long as they like, all others would go at once in the end.
+    fn freed(&mut self, slice_bytes: u64, took: Duration, age: Duration, bound: &Self) -> Duration {
+        let slices = u32::try_from(self.bytes / slice_bytes.max(1)).unwrap_or(u32::MAX);
+        self.bytes -= slice_bytes;
+        if self.files > bound.files || self.bytes > bound.bytes {
+            return Duration::ZERO;
+        }
+        let share = DELAY_MAX.saturating_sub(age) / slices.max(1);
+        (took * REST_FACTOR).min(share.saturating_sub(took))
     }
 }
 
@@ -87,8 +135,12 @@ pub(crate) fn hold(path: &Path) -> Option<File> {
 /// Closes a file that was held. If it has no name any more, its space comes back piecemeal.
 pub(crate) fn release(file: File) {
     // Some file systems give an open file a hidden name instead, and its directory could not go.
-    if file.metadata().is_ok_and(|now| now.nlink() == 0) {
-        drop(NAMELESS.try_send((file, Instant::now())));
+    let Some(bytes) = file.metadata().ok().filter(|now| now.nlink() == 0).map(|now| now.len()) else {
+        return;
+    };
+    BACKLOG.lock().add(bytes);
+    if NAMELESS.try_send(Nameless { file, bytes, since: Instant::now() }).is_err() {
+        BACKLOG.lock().remove(bytes);
     }
 }
 
@@ -154,6 +206,21 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_backlog_is_freed_evenly_and_in_time_or_at_once_if_room_is_short() {
+        let ms = Duration::from_millis;
+        let of = |files, slices| Backlog { files, bytes: slices * SLICE_BYTES };
+        let (mut backlog, mut age) = (of(1, 2000), Duration::ZERO);
+        while backlog.bytes > 0 {
+            let rest = backlog.freed(SLICE_BYTES, ms(2), age, &of(1, 2000));
+            assert_eq!(rest, ms(8), "after {age:?}");
+            age += ms(2) + rest;
+        }
+        assert_eq!(age, DELAY_MAX);
+        let rest = |bound| of(5, 10).freed(SLICE_BYTES, ms(2), ms(0), &bound);
+        assert_eq!([of(5, 9), of(4, 9), of(5, 8)].map(rest), [ms(2) * REST_FACTOR, ms(0), ms(0)]);
+    }
+
+    #[test]
     fn names_go_at_once_space_follows_and_links_are_not_followed() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let (gone, kept) = (dir.path().join("gone"), dir.path().join("kept"));
@@ -170,7 +237,7 @@ pub(crate) mod tests {
         assert_eq!(fs::read(kept.join("file")).expect("read"), large);
         let is_ours =
             |open: fs::DirEntry| fs::read_link(open.path()).is_ok_and(|file| file.starts_with(&gone));
-        let deadline = Instant::now() + 6 * DELAY_MAX;
+        let deadline = Instant::now() + 3 * DELAY_MAX;
         while fs::read_dir("/proc/self/fd").expect("list").flatten().any(is_ours) {
             assert!(Instant::now() < deadline, "a removed file stays open");
             std::thread::sleep(Duration::from_millis(5));

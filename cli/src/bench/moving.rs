@@ -38,7 +38,7 @@ pub struct MoveArgs {
     #[arg(long, value_name = "BYTES", default_value_t = 256)]
     value_size: usize,
     /// How long after each move what clients see still counts as its doing; then as long as all that is measured without one. Also the rest before the first
-    #[arg(long, default_value = "8s", value_parser = duration::parse)]
+    #[arg(long, default_value = "30s", value_parser = duration::parse)]
     peace: Duration,
     /// The shard is filled from an earlier run with the same --shard-bytes
     #[arg(long)]
