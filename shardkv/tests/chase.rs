@@ -359,3 +359,10 @@ fn a_piece_that_trusts_in_newer_rows_than_were_installed_is_not() {
     apply(&mut target, [Kind::InsertShards(older.clone()), Kind::InsertShards(ahead)]);
     assert_eq!(Some(next_pull(&target).0), older.next);
 }
+
+#[test]
+fn writes_may_linger_but_not_what_writers_wait_for() {
+    let kinds = writes(0..1, 1).chain([Kind::Seal(Seal::default()), Kind::InsertShards(Chunk::default())]);
+    let may: Vec<_> = kinds.map(|kind| ShardKv::may_linger(&Command { kind: Some(kind) })).collect();
+    assert_eq!(may, [true, false, false]);
+}

@@ -102,7 +102,8 @@ pub struct GroupLimits {
     pub entry_commands_max: usize,
     /// The longest encoded command.
     pub command_bytes_max: usize,
-    /// How many entries are under way before commands wait for more to join them.
+    /// How many entries are under way before commands wait for more to join them. On a busy machine a few may wait some milliseconds
+    /// before that, too ([`Machine::may_linger`]).
     pub entries_in_flight: usize,
     /// The most proposals that wait.
     pub queue_proposals_max: usize,
