@@ -33,6 +33,7 @@ mod files;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+mod gentle;
 mod group;
 mod ids;
 mod log;

@@ -17,9 +17,9 @@ use flotilla_types::EngineError;
 use parking_lot::Mutex;
 use rocksdb::{DB, IngestExternalFileOptions};
 
-use super::gentle::Written;
 use super::reclaim::Reclaimer;
 use super::view::Failure;
+use crate::gentle::Written;
 use crate::rocks::rocks_engine;
 
 /// How their names begin, in the database's directory.

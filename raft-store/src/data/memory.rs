@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use rocksdb::{Cache, WriteBufferManager};
 
-use super::gentle::Written;
 use super::tuning;
+use crate::gentle::Written;
 
 /// Memory that all the data databases of a node share.
 #[derive(Clone)]
@@ -21,7 +21,7 @@ pub(crate) struct SharedMemory {
     /// Held by the one that gives back space: beside memory they share a disk.
     pub reclaiming: Arc<Mutex<()>>,
     /// Whether that one has writers to give way to.
-    pub(super) written: Written,
+    pub written: Written,
 }
 
 /// Of the memory for write buffers so much may be taken by rows that are on their way there.

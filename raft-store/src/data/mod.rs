@@ -12,7 +12,7 @@
 //! * [`dir`]: the directory above. [`view`]: the live database and machine, as readers see them.
 //! * [`apply`]: entries, in rounds: one batch carries the rows, the applied entry and the members.
 //! * [`state_machine`]: openraft's face. [`snapshot`]: checkpoints, as files. [`sweep`]: local housekeeping.
-//! * [`discard`] and [`reclaim`]: the space of what was swept comes back. [`gentle`]: writers come first meanwhile.
+//! * [`discard`] and [`reclaim`]: the space of what was swept comes back. [`crate::gentle`]: writers come first meanwhile.
 //! * [`recent`]: rows on their way to RocksDB. [`bulk`] and [`incoming`]: rows that come as a table. [`pin`]: one moment, kept readable for a while.
 //!
 //! A crash at any point leaves a usable replica: a database is at its last flush, `applied` with it, and the log is
@@ -23,7 +23,6 @@ mod bulk;
 pub(crate) mod dir;
 mod discard;
 pub(crate) mod engine;
-mod gentle;
 mod incoming;
 pub(crate) mod memory;
 pub(crate) mod pin;

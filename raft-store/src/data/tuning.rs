@@ -5,7 +5,7 @@
 
 use rocksdb::{BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBufferManager};
 
-use super::gentle::Written;
+use crate::gentle::Written;
 use crate::rocks::common_options;
 
 const WRITE_BUFFER_BYTES: usize = 32 * 1024 * 1024;
@@ -73,9 +73,7 @@ pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager, written: &Wri
     options.set_bottommost_compression_type(DBCompressionType::Zstd);
     let [window_bits, level, strategy, dictionary_bytes] = BOTTOMMOST_ZSTD;
     options.set_bottommost_compression_options(window_bits, level, strategy, dictionary_bytes, true);
-    options.set_compaction_filter_factory(written.clone());
-    // With a filter RocksDB would rewrite every table once a month.
-    options.set_periodic_compaction_seconds(0);
+    written.pace_compactions(&mut options);
     options.set_keep_log_file_num(2);
     options
 }

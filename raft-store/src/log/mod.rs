@@ -8,13 +8,14 @@
 //! ```
 //!
 //! * [`keys`]: every key on disk. [`record`]: what stands under them, each with its own checksum.
-//! * [`engine`]: the small durable store below; RocksDB in [`rocks`], with [`tables`] beside it.
+//! * [`engine`]: the small durable store below; RocksDB in [`rocks`], with [`tables`] beside it. [`readahead`]: so that a commit waits for no read.
 //! * [`writer`]: group commit. [`mark`] and [`wal`]: how a log that silently lost its end is told from a torn tail.
 //! * [`replica`]: one replica's part of the log; [`store`] gives it openraft's face.
 
 pub(crate) mod engine;
 pub(crate) mod keys;
 pub(crate) mod mark;
+mod readahead;
 pub(crate) mod record;
 pub(crate) mod replica;
 pub(crate) mod rocks;

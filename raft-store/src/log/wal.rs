@@ -16,7 +16,7 @@ use std::path::Path;
 use std::{fs, io};
 
 pub(crate) const BLOCK_BYTES: usize = 32 * 1024;
-const HEAD_BYTES: usize = 11;
+pub(super) const HEAD_BYTES: usize = 11;
 /// The kinds of fragments that a record begins with: all of it, or its first piece.
 const BEGINNINGS: [u8; 2] = [5, 6];
 
@@ -28,8 +28,7 @@ pub(crate) fn check(dir: &Path) -> io::Result<()> {
     };
     for file in files {
         let path = file?.path();
-        let name = path.file_name().and_then(OsStr::to_str).and_then(|name| name.strip_suffix(".log"));
-        let Some(number) = name.and_then(|name| name.parse::<u64>().ok()) else { continue };
+        let Some(number) = number(&path) else { continue };
         // Only the number's lower half is in the fragments.
         if has_rotted(number as u32, &fs::read(&path)?) {
             let text = format!("{} is damaged where it was once synced", path.display());
@@ -37,6 +36,11 @@ pub(crate) fn check(dir: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// The number of a WAL: a later one has a greater one. None: it is another file.
+pub(super) fn number(path: &Path) -> Option<u64> {
+    path.file_name().and_then(OsStr::to_str)?.strip_suffix(".log")?.parse().ok()
 }
 
 pub(crate) fn has_rotted(number: u32, wal: &[u8]) -> bool {

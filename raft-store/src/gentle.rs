@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use rocksdb::DB;
 use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
+use rocksdb::{DB, Options};
 
 /// So much is merged between two rests.
 const SLICE_BYTES: usize = 256 * 1024;
@@ -28,15 +28,29 @@ const BACKLOG_TABLES: usize = 2048;
 /// ... and so many files in level zero: twice what starts a compaction. The level that is fullest for its size is compacted first, so the
 /// others cannot fall far behind unnoticed.
 const BACKLOG_LEVEL_ZERO: u64 = 16;
+/// Most of what the log gets is counted when it is applied. What is not makes a backlog of the log's own, at a gigabyte.
+const LOG_DISCOUNT: usize = 4;
 const NAME: &CStr = c"flotilla-gentle";
 
-/// How many bytes the data databases of a node were given; wraps around. Cheap to clone.
+/// How many bytes the databases of a node were given; wraps around. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct Written(Arc<AtomicUsize>);
 
 impl Written {
+    /// The compactions of a database with these options give way to the writes that are counted here.
+    pub fn pace_compactions(&self, options: &mut Options) {
+        options.set_compaction_filter_factory(self.clone());
+        // With a filter RocksDB would rewrite every table once a month.
+        options.set_periodic_compaction_seconds(0);
+    }
+
     pub fn add(&self, bytes: usize) {
         self.0.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// The log has written so many.
+    pub fn add_log(&self, bytes: usize) {
+        self.add(bytes / LOG_DISCOUNT);
     }
 
     /// A database has taken a table over.
