@@ -81,8 +81,11 @@ mod tests {
     #[test]
     fn small_writes_end_where_was_read_ahead_and_large_ones_read_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        // Its files are not used again, so their lengths tell where it writes.
-        let db = DB::open_default(dir.path()).unwrap();
+        // Its records are laid out as the log's. But no file is let go and used again, so their lengths tell where it writes.
+        let mut options = crate::rocks::common_options();
+        options.set_recycle_log_file_num(1);
+        let db = DB::open(&options, dir.path()).unwrap();
+        db.disable_file_deletions().unwrap();
         let mut readahead = Readahead::new(dir.path());
         let mut write = |bytes| {
             let mut batch = WriteBatch::default();
