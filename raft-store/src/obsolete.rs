@@ -3,7 +3,9 @@
 //! After a compaction it removes hundreds of megabytes at once, and its own scheduler for that has no binding in Rust. So one thread looks
 //! into the databases' directories, holds large tables open, and releases them when their names are gone.
 //!
-//! Nothing rests on it. A table that is not held is freed on the spot, and a crash leaves nothing behind.
+//! Small tables are too many to be held. Those that are about to go all together get a second name instead ([`foresee`]).
+//!
+//! Nothing rests on it. Any other table is freed on the spot, and the names that a crash leaves go with the next look.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -20,6 +22,8 @@ use crate::unlink::{self, CUT_BYTES};
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// A file or directory that has not changed for so long has come to rest.
 const AT_REST: Duration = Duration::from_secs(5);
+/// What is added to the name of a table that is about to go. RocksDB leaves such a file alone.
+const SECOND_NAME: &str = ".obsolete";
 
 static WATCHED: Mutex<Vec<Weak<Mutex<HeldTables>>>> = Mutex::new(Vec::new());
 
@@ -43,6 +47,15 @@ impl Watch {
         watched.push(Arc::downgrade(&tables));
         Self { _tables: tables }
     }
+}
+
+/// RocksDB will remove this table of a watched directory, at a time of its own choosing: a compaction that rests keeps all tables that
+/// there were when it began, and by its end no snapshot may have them any more.
+pub(crate) fn foresee(table: &Path) {
+    let mut second = table.as_os_str().to_owned();
+    second.push(SECOND_NAME);
+    // It has one already, or it is freed on the spot.
+    let _ = fs::hard_link(table, second);
 }
 
 fn look_forever() {
@@ -73,8 +86,9 @@ impl HeldTables {
         self.unchanged_since = changed.filter(|at| is_at_rest(*at));
         let mut gone = std::mem::take(&mut self.known);
         let mut held = gone.values().flatten().count();
-        let is_table = |file: &DirEntry| file.file_name().as_encoded_bytes().ends_with(b".sst");
-        for table in fs::read_dir(&self.dir).into_iter().flatten().flatten().filter(is_table) {
+        let files: Vec<_> = fs::read_dir(&self.dir).into_iter().flatten().flatten().collect();
+        let is_table = |file: &&DirEntry| file.file_name().as_encoded_bytes().ends_with(b".sst");
+        for table in files.iter().filter(is_table) {
             let file = match gone.remove(&table.file_name()).ok_or_else(|| table.metadata()) {
                 Ok(known) => known,
                 Err(Ok(new)) if new.len() >= CUT_BYTES && held < held_max => {
@@ -91,7 +105,17 @@ impl HeldTables {
             self.known.insert(table.file_name(), file);
         }
         gone.into_values().flatten().for_each(unlink::release);
+        for second in files.iter().map(DirEntry::path).filter(|path| is_left_over(path)) {
+            if unlink::remove_file(&second).is_err() {
+                self.unchanged_since = None;
+            }
+        }
     }
+}
+
+/// Whether it is the second name of a table that has lost its first.
+fn is_left_over(path: &Path) -> bool {
+    path.as_os_str().as_encoded_bytes().ends_with(SECOND_NAME.as_bytes()) && !path.with_extension("").exists()
 }
 
 fn is_at_rest(changed: SystemTime) -> bool {
@@ -133,6 +157,25 @@ mod tests {
             std::thread::sleep(Duration::from_millis(5));
         }
         assert_eq!((live.slices(), linked.slices(), tables.known.len()), (3, 3, 1));
+    }
+
+    #[test]
+    fn a_foreseen_table_is_freed_piecemeal_without_being_held() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let (table, names) = (dir.path().join("1.sst"), || fs::read_dir(dir.path()).expect("list").count());
+        let mut tables = HeldTables { dir: dir.path().to_owned(), ..HeldTables::default() };
+        let onlooker = Onlooker::of(create(table.clone(), CUT_BYTES));
+        foresee(&table);
+        tables.look(0);
+        assert_eq!((names(), onlooker.slices()), (2, 3), "RocksDB still has it");
+        fs::remove_file(table).expect("removed");
+        tables.look(0);
+        assert_eq!(names(), 0);
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while onlooker.slices() > 1 {
+            assert!(Instant::now() < deadline, "it was not cut down");
+            std::thread::sleep(Duration::from_millis(5));
+        }
     }
 
     #[test]

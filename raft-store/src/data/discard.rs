@@ -14,6 +14,7 @@ use bytes::Bytes;
 use flotilla_types::EngineError;
 use rocksdb::{DB, LiveFile, properties};
 
+use crate::obsolete;
 use crate::rocks::rocks_engine;
 
 /// How often to look whether earlier readers have ended, and how long to wait in between. Most take a few milliseconds.
@@ -37,6 +38,7 @@ pub(crate) fn discard(
         return Ok(0);
     }
     for tables in &dead {
+        tables.names.iter().for_each(|name| obsolete::foresee(&db.path().join(name)));
         db.delete_file_in_range(tables.first, tables.last).map_err(&failed)?;
     }
     Ok(dead.iter().map(|tables| tables.bytes).sum())
@@ -46,6 +48,8 @@ pub(crate) fn discard(
 struct Tables<'a> {
     first: &'a [u8],
     last: &'a [u8],
+    /// In the database's directory.
+    names: Vec<&'a str>,
     bytes: u64,
 }
 
@@ -53,10 +57,15 @@ struct Tables<'a> {
 fn within<'a>(files: &'a [LiveFile], start: &'a [u8], end: &[u8]) -> Option<Tables<'a>> {
     let one = |file: &'a LiveFile| {
         let (first, last) = (file.start_key.as_deref()?, file.end_key.as_deref()?);
-        (file.level > 0 && start <= first && last < end).then_some((last, file.size as u64))
+        (file.level > 0 && start <= first && last < end).then_some((last, file))
     };
-    let (last, bytes) = files.iter().filter_map(one).reduce(|all, one| (all.0.max(one.0), all.1 + one.1))?;
-    Some(Tables { first: start, last, bytes })
+    let all: Vec<_> = files.iter().filter_map(one).collect();
+    Some(Tables {
+        first: start,
+        last: all.iter().map(|(last, _)| *last).max()?,
+        names: all.iter().map(|(_, file)| file.name.trim_start_matches('/')).collect(),
+        bytes: all.iter().map(|(_, file)| file.size as u64).sum(),
+    })
 }
 
 /// Waits a little for whoever does not see all that is written now.
@@ -124,6 +133,27 @@ mod tests {
             }
         }
         assert_eq!(keys(&*open(crashed.path()).snapshot()), "bchiz");
+    }
+
+    #[test]
+    fn dropped_tables_outlive_their_names_in_rocksdb_and_then_go() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let data = filled(dir.path());
+        let second_names = || {
+            let names = std::fs::read_dir(dir.path()).expect("list").flatten().map(|file| file.path());
+            names.filter(|name| name.extension().is_some_and(|end| end == "obsolete")).count()
+        };
+        // It keeps the tables, as a compaction would.
+        let rows = data.latest();
+        let scan = rows.scan(b"", b"");
+        data.discard(&DEAD).expect("discard");
+        assert_eq!(second_names(), 2);
+        drop(scan);
+        let deadline = std::time::Instant::now() + Duration::from_secs(60);
+        while second_names() > 0 {
+            assert!(std::time::Instant::now() < deadline, "dropped tables keep their space");
+            std::thread::sleep(PAUSE);
+        }
     }
 
     #[test]
