@@ -1,7 +1,7 @@
 //! What clients see while a shard moves.
 //!
 //! ```text
-//!   fill a shard; then, over and over:
+//!   fill a shard, rest, let the writers warm up; then, over and over:
 //!     the shard moves to the other of two groups  -->  until all is settled, and a while more  -->  as long a peace (the baseline)
 //!   meanwhile, on a schedule: writes to the moving shard, and writes to all others
 //! ```
@@ -67,7 +67,7 @@ pub struct MovePlan {
     pub other_rate: f64,
     /// How long each of these is.
     pub value_bytes: usize,
-    /// How long after each move what clients see still counts as its doing, and the rest before the first; without clients, before each.
+    /// How long after each move what clients see still counts as its doing, the rest before the first, and the writers' warm-up; without clients, before each.
     pub peace: Duration,
     /// Whether the shard was filled by an earlier run.
     pub filled: bool,
@@ -123,6 +123,8 @@ pub async fn measure_moves(plan: &MovePlan, say: &dyn Fn(&str)) -> Result<MoveRe
     let (client, shard) = (&mover.client, mover.shard);
     let moving = Prober::start(client, plan, (plan.rate, plan.moving_keys()), TAG, None);
     let others = Prober::start(client, plan, (plan.other_rate, KEYS_MIN), "bench-other:", Some(shard));
+    // Nor are the cold caches that writers meet at first: no baseline has them.
+    tokio::time::sleep(plan.peace).await;
     let mut moved = Vec::new();
     for number in 1..=plan.moves {
         let done = one_move(plan, &mover, [&moving, &others]).await;

@@ -91,6 +91,8 @@ pub struct MoveReport {
     pub other_gap_p50_ms: f64,
     /// The same without moves.
     pub baseline_gap_p50_ms: f64,
+    /// In how many moves it was longer than in the time without one that followed. By chance alone that is about half of them.
+    pub other_gap_longer_moves: u64,
     /// How often the other shards acknowledged nothing for more than 15 ms, in all moves together.
     pub other_long_gaps: u64,
     /// The same without moves.
@@ -157,6 +159,7 @@ impl MoveReport {
             baseline_gap_max_ms: worst(|one| ms(one.peace[1].gap)),
             other_gap_p50_ms: median(|one| ms(one.during[1].gap)),
             baseline_gap_p50_ms: median(|one| ms(one.peace[1].gap)),
+            other_gap_longer_moves: sum(|one| u64::from(one.during[1].gap > one.peace[1].gap)),
             other_long_gaps: sum(|one| one.during[1].long_gaps),
             baseline_long_gaps: sum(|one| one.peace[1].long_gaps),
             hiccups: sum(|one| one.hiccups.count),

@@ -37,7 +37,7 @@ pub struct MoveArgs {
     /// Length of these writes, in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 256)]
     value_size: usize,
-    /// How long after each move what clients see still counts as its doing; then as long as all that is measured without one. Also the rest before the first
+    /// How long after each move what clients see still counts as its doing; then as long as all that is measured without one. Also the rest before the first, and the writers' warm-up
     #[arg(long, default_value = "30s", value_parser = duration::parse)]
     peace: Duration,
     /// The shard is filled from an earlier run with the same --shard-bytes
@@ -129,11 +129,13 @@ fn show(report: &MoveReport) -> Result<()> {
 
 fn show_others(report: &MoveReport) -> Result<()> {
     output::line(format_args!(
-        "other shards: longest gap {:.1} ms (p50), {:.1} ms (worst); without moves {:.1} ms, {:.1} ms",
+        "other shards: longest gap {:.1} ms (p50), {:.1} ms (worst); without moves {:.1} ms, {:.1} ms; longer in {} of {} moves",
         report.other_gap_p50_ms,
         report.other_gap_max_ms,
         report.baseline_gap_p50_ms,
-        report.baseline_gap_max_ms
+        report.baseline_gap_max_ms,
+        report.other_gap_longer_moves,
+        report.moves
     ))?;
     output::line(format_args!(
         "other shards: longest gap of one group {:.1} ms (p50), {:.1} ms (worst); without moves {:.1} ms, {:.1} ms",
