@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, DirEntry, File};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once, Weak};
 use std::time::{Duration, SystemTime};
@@ -83,10 +84,11 @@ impl HeldTables {
         if changed.is_some() && changed == self.unchanged_since {
             return;
         }
-        self.unchanged_since = changed.filter(|at| is_at_rest(*at));
+        let files = fs::read_dir(&self.dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        self.unchanged_since = changed.filter(|at| files.is_ok() && is_at_rest(*at));
+        let files = files.unwrap_or_default();
         let mut gone = std::mem::take(&mut self.known);
         let mut held = gone.values().flatten().count();
-        let files: Vec<_> = fs::read_dir(&self.dir).into_iter().flatten().flatten().collect();
         let is_table = |file: &&DirEntry| file.file_name().as_encoded_bytes().ends_with(b".sst");
         for table in files.iter().filter(is_table) {
             let file = match gone.remove(&table.file_name()).ok_or_else(|| table.metadata()) {

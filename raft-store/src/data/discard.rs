@@ -135,14 +135,28 @@ mod tests {
         assert_eq!(keys(&*open(crashed.path()).snapshot()), "bchiz");
     }
 
+    fn count(dir: &Path, extension: &str) -> usize {
+        let names = std::fs::read_dir(dir).expect("list").flatten().map(|file| file.path());
+        names.filter(|name| name.extension().is_some_and(|end| end == extension)).count()
+    }
+
     #[test]
-    fn dropped_tables_outlive_their_names_in_rocksdb_and_then_go() {
+    fn rocksdb_never_has_the_last_name_of_a_dropped_table() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        // Nobody watches this one.
+        let db = DB::open_default(dir.path()).expect("open");
+        db.put("d", "row").expect("write");
+        db.compact_range(None::<&[u8]>, None::<&[u8]>);
+        assert!(discard(&db, &DEAD, || Ok(())).expect("discard") > 0);
+        drop(db);
+        assert_eq!(["sst", "obsolete"].map(|extension| count(dir.path(), extension)), [0, 1]);
+    }
+
+    #[test]
+    fn second_names_go_when_rocksdb_has_let_go() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let data = filled(dir.path());
-        let second_names = || {
-            let names = std::fs::read_dir(dir.path()).expect("list").flatten().map(|file| file.path());
-            names.filter(|name| name.extension().is_some_and(|end| end == "obsolete")).count()
-        };
+        let second_names = || count(dir.path(), "obsolete");
         // It keeps the tables, as a compaction would.
         let rows = data.latest();
         let scan = rows.scan(b"", b"");

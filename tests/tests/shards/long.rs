@@ -52,7 +52,8 @@ fn tables(cluster: &Cluster, node: u64, gid: u64, prefix: &str) -> Result<(u64, 
     let (mut size, mut found) = (0, false);
     for (path, bytes) in files(&data).into_values() {
         let below = path.strip_prefix(&data).expect("it was found there");
-        let is_table = below.extension().is_some_and(|extension| extension == "sst");
+        // One that is about to go has a second name.
+        let is_table = below.extension().is_some_and(|end| end == "sst" || end == "obsolete");
         if !is_table || !below.to_string_lossy().starts_with(&replica) {
             continue;
         }
