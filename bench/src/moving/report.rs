@@ -190,3 +190,50 @@ impl MoveReport {
 fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A move in which the other shards' longest gap had so many milliseconds, and so many after it.
+    fn moved((during, peace): (u64, u64)) -> Moved {
+        let seen = |gap| {
+            let (gap, group_gap) = (Duration::from_millis(gap), Duration::ZERO);
+            Seen { writes: 1, errors: 0, gap, long_gaps: 0, group_gap, p99_us: 1 }
+        };
+        Moved {
+            took: Duration::from_secs(1),
+            settled: Duration::from_secs(1),
+            writes: 1,
+            handover: Duration::ZERO,
+            peace: [seen(1), seen(peace)],
+            during: [seen(500), seen(during)],
+            hiccups: Hiccups::default(),
+            peace_hiccups: Hiccups::default(),
+            memory_mib: None,
+            between_memory_mib: None,
+        }
+    }
+
+    #[test]
+    fn each_move_is_held_against_its_own_baseline() {
+        let plan = MovePlan {
+            endpoints: Vec::new(),
+            moves: 4,
+            shard_bytes: 1,
+            rate: 1.0,
+            keys: None,
+            other_rate: 1.0,
+            value_bytes: 16,
+            peace: Duration::from_secs(1),
+            filled: true,
+            run: 0,
+            connect_max: Duration::ZERO,
+        };
+        let checked = || Checked { checks: 0, violations: 0, complaints: Vec::new() };
+        let moves = [(30, 20), (40, 150), (25, 10), (20, 20)].map(moved);
+        let report = MoveReport::new(&plan, &moves, [checked(), checked()]);
+        assert_eq!((report.other_gap_max_ms, report.baseline_gap_max_ms), (40.0, 150.0));
+        assert_eq!(report.other_gap_longer_moves, 2);
+    }
+}
