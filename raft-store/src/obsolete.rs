@@ -76,6 +76,7 @@ struct HeldTables {
     known: BTreeMap<OsString, Option<File>>,
     /// When the directory had last changed, if the last look found everything at rest.
     unchanged_since: Option<SystemTime>,
+    has_warned: bool,
 }
 
 impl HeldTables {
@@ -108,9 +109,15 @@ impl HeldTables {
         }
         gone.into_values().flatten().for_each(unlink::release);
         for second in files.iter().map(DirEntry::path).filter(|path| is_left_over(path)) {
-            if unlink::remove_file(&second).is_err() {
-                self.unchanged_since = None;
-            }
+            self.remove(&second);
+        }
+    }
+
+    fn remove(&mut self, second: &Path) {
+        let Err(error) = unlink::remove_file(second) else { return };
+        self.unchanged_since = None;
+        if error.kind() != io::ErrorKind::NotFound && !std::mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(%error, file = %second.display(), "cannot remove a dropped table: trying on");
         }
     }
 }
@@ -178,6 +185,18 @@ mod tests {
             assert!(Instant::now() < deadline, "it was not cut down");
             std::thread::sleep(Duration::from_millis(5));
         }
+    }
+
+    #[test]
+    fn second_names_that_a_crash_left_go_when_they_can() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let [left, stuck] = ["1.sst.obsolete", "2.sst.obsolete"].map(|name| dir.path().join(name));
+        create(left.clone(), 1);
+        fs::create_dir(&stuck).expect("what cannot be removed as a file");
+        File::open(dir.path()).and_then(|dir| dir.set_modified(SystemTime::UNIX_EPOCH)).expect("at rest");
+        let mut tables = HeldTables { dir: dir.path().to_owned(), ..HeldTables::default() };
+        tables.look(0);
+        assert_eq!((left.exists(), tables.has_warned, tables.unchanged_since), (false, true, None));
     }
 
     #[test]
