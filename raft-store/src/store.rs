@@ -36,8 +36,10 @@ use crate::net::exchange::Ways;
 use crate::net::link::Addresses;
 use crate::net::throttle::Throttle;
 
-/// The layout that this software knows. (1 was never released.)
-const FORMAT: u32 = 2;
+/// The layout that this software writes. Since 3 a row may name its note.
+const FORMAT: u32 = 3;
+/// The oldest that it reads. (1 was never released.)
+const FORMAT_MIN: u32 = 2;
 const IDENTITY: &str = "identity";
 /// The directory with one for each replica.
 const DATA: &str = "data";
@@ -141,6 +143,11 @@ impl Store {
             None => create_identity(&dir, &options, DiskId(env.random.next_u64()))?,
         };
         let (log, mark, round) = open_log(&dir, &*options.disk)?;
+        // Before anything is written that older software would take for damage.
+        let (found, identity) = (identity.format, DiskIdentity { format: FORMAT, ..identity });
+        if found < FORMAT {
+            write_identity(files, &dir, identity).map_err(failed("raise the format of"))?;
+        }
         let writer = LogWriter::start(log.clone(), Some(mark), round, options.writer, &options.disk, env)
             .map_err(failed("start the log's writer for"))?;
         let data = dir.join(DATA);
@@ -331,7 +338,7 @@ fn read_identity(files: &dyn Files, dir: &Path) -> Result<Option<DiskIdentity>, 
         Err(source) => return Err(StoreError::io(format!("read {}", path.display()), source)),
     };
     let stored: StoredIdentity = unseal(IDENTITY.as_bytes(), &stored).map_err(corrupt)?;
-    if stored.format != FORMAT {
+    if !(FORMAT_MIN..=FORMAT).contains(&stored.format) {
         return Err(StoreError::Format { dir: dir.to_owned(), found: stored.format, known: FORMAT });
     }
     Ok(Some(DiskIdentity {
@@ -375,16 +382,20 @@ fn create_identity(dir: &Path, options: &StoreOptions, disk: DiskId) -> Result<D
     };
     options.disk.open_log(&dir.join("log")).and_then(|log| first_round(&*log)).map_err(failed("a log"))?;
     drop(Mark::create(files, &dir.join("mark")).map_err(failed("the log's mark"))?);
+    let identity = DiskIdentity { format: FORMAT, cluster: options.cluster, node: options.node, disk };
+    write_identity(files, dir, identity).map_err(failed("an identity"))?;
+    Ok(identity)
+}
+
+fn write_identity(files: &dyn Files, dir: &Path, identity: DiskIdentity) -> io::Result<()> {
     let stored = StoredIdentity {
-        format: FORMAT,
-        cluster_high: (options.cluster.0 >> 64) as u64,
-        cluster_low: options.cluster.0 as u64,
-        node: options.node.get(),
-        disk: disk.get(),
+        format: identity.format,
+        cluster_high: (identity.cluster.0 >> 64) as u64,
+        cluster_low: identity.cluster.0 as u64,
+        node: identity.node.get(),
+        disk: identity.disk.get(),
     };
-    let sealed = seal(IDENTITY.as_bytes(), &stored);
-    write_durably(files, &dir.join(IDENTITY), &sealed).map_err(failed("an identity"))?;
-    Ok(DiskIdentity { format: FORMAT, cluster: options.cluster, node: options.node, disk })
+    write_durably(files, &dir.join(IDENTITY), &seal(IDENTITY.as_bytes(), &stored))
 }
 
 fn first_round(log: &dyn LogEngine) -> io::Result<()> {
@@ -424,7 +435,7 @@ fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
         return Err(StoreError::Rot { dir: path.clone(), recovered, marked });
     }
     match version.map_or(0, |format| format.version) {
-        FORMAT => {
+        FORMAT_MIN..=FORMAT => {
             mark.repair(recovered).map_err(mark_failed)?;
             Ok((log, mark, recovered))
         }
@@ -452,17 +463,31 @@ mod tests {
         assert!(!dir.path().join("log").exists() && !dir.path().join("data").exists());
     }
 
+    fn with_log_of(version: u32, dir: &Path) -> (StoreOptions, DiskIdentity) {
+        let options = StoreOptions::new(dir, ClusterId(7), NodeId(1));
+        let identity = create_identity(dir, &options, DiskId(5)).expect("a new directory");
+        let log = options.disk.open_log(&dir.join("log")).expect("its log");
+        let (key, mut batch) = (LogKey::Format.encode(), flotilla_types::WriteBatch::default());
+        let format = seal(&key, &Format { version });
+        batch.put(key, format);
+        log.write(batch).expect("write");
+        (options, identity)
+    }
+
     #[test]
     fn a_log_of_a_newer_format_is_refused() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let options = StoreOptions::new(dir.path(), ClusterId(7), NodeId(1));
-        create_identity(dir.path(), &options, DiskId(5)).expect("a new directory");
-        let log = options.disk.open_log(&dir.path().join("log")).expect("its log");
-        let (key, mut batch) = (LogKey::Format.encode(), flotilla_types::WriteBatch::default());
-        let newer = seal(&key, &Format { version: FORMAT + 1 });
-        batch.put(key, newer);
-        log.write(batch).expect("write");
-        drop(log);
-        assert!(refused(options));
+        assert!(refused(with_log_of(FORMAT + 1, dir.path()).0));
+    }
+
+    #[tokio::test]
+    async fn a_directory_of_the_format_before_is_opened_and_closed_to_older_software() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let (options, identity) = with_log_of(FORMAT_MIN, dir.path());
+        let files = options.disk.files();
+        write_identity(files, dir.path(), DiskIdentity { format: FORMAT_MIN, ..identity }).expect("write");
+        let store = Store::open(options.clone(), &Environment::real()).expect("it opens");
+        assert_eq!(store.identity, identity);
+        assert_eq!(read_identity(files, dir.path()).expect("read"), Some(identity));
     }
 }

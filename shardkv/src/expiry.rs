@@ -3,7 +3,7 @@
 use flotilla_types::{EngineError, Reader, ShardId, Txn};
 
 use crate::api::command::Tick;
-use crate::api::{Code, Reply, RowKind};
+use crate::api::{Code, Reply};
 use crate::kv::{ShardKv, done};
 use crate::rows::{RowKey, Table};
 use crate::shard_txn::ShardTxn;
@@ -63,8 +63,7 @@ impl ShardTxn<'_, '_> {
                 return Ok(());
             }
             let place = self.place(&key)?;
-            self.set_data(&key, place, None);
-            self.note_change(RowKind::Data, &key, key.len())?;
+            self.change_data(&key, place, None)?;
         }
         Ok(())
     }

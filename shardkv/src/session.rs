@@ -100,11 +100,7 @@ impl ShardTxn<'_, '_> {
     ) -> Result<(), EngineError> {
         let lane = Lane::from(id);
         self.set_session(lane, before, Some(row));
-        // Otherwise nobody reads the lane's key, and it need not be made.
-        match self.is_leaving() {
-            true => self.note_change(RowKind::Session, &lane.key(), SessionRow::TYPICAL_BYTES),
-            false => Ok(()),
-        }
+        self.note_session(lane)
     }
 
     /// Removes rows at or below the floor, and the oldest if there are too many: a few at a time.
@@ -135,7 +131,7 @@ impl ShardTxn<'_, '_> {
         };
         self.raise_floor(row.issued_at_ms);
         self.set_session(lane, Some(&row), None);
-        self.forget_change(RowKind::Session, &lane.key())
+        self.forget_indexed_note(RowKind::Session, &lane.key())
     }
 
     fn oldest_sessions(&self, max: usize) -> Result<Vec<(u64, Lane)>, EngineError> {

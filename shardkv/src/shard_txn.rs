@@ -1,14 +1,14 @@
 //! A working copy of one shard while a command acts on it: its rows with their indexes and exact counts. Here every
-//! row of a shard is written.
+//! row of a shard is written, but for its [notes](crate::notes).
 
 use bytes::Bytes;
 use flotilla_types::{ClientId, EngineError, Reader, ShardId, Txn};
 
-use crate::api::{BulkRows, RowKind, WriteId};
+use crate::api::{BulkRows, WriteId};
 use crate::options::KvLimits;
 use crate::rows::{Home, RowKey, Table};
-use crate::state::{Phase, ShardState};
-use crate::values::{ChangeRow, DataRow, SessionRow, decode_u64, sound};
+use crate::state::ShardState;
+use crate::values::{DataRow, SessionRow, sound};
 
 /// One shard, being changed.
 pub(crate) struct ShardTxn<'w, 't> {
@@ -69,18 +69,17 @@ impl ShardTxn<'_, '_> {
     /// A data row as stored, expired or not, and its place.
     pub(crate) fn data(&self, key: &Bytes) -> Result<(Place, Option<DataRow>), EngineError> {
         let mut place = self.vacant(key);
-        let row = read_data(&*self.rows, &place.row_key)?;
-        place.before = row.as_ref().map(Extent::from);
-        Ok((place, row))
+        let Some(stored) = self.rows.get(&place.row_key)? else { return Ok((place, None)) };
+        place.before = Some(sound(Extent::of(&stored), "data")?);
+        Ok((place, Some(sound(DataRow::decode_stored(&stored), "data")?)))
     }
 
     /// The place of a key, whatever is there.
     pub(crate) fn place(&self, key: &Bytes) -> Result<Place, EngineError> {
         let mut place = self.vacant(key);
         let mut found = None;
-        self.rows.look(&place.row_key, &mut |stored| found = Some(DataRow::decode_head(stored)))?;
-        let head = found.map(|head| sound(head, "data")).transpose()?;
-        place.before = head.map(|(expires_at_ms, bytes)| Extent { bytes, expires_at_ms });
+        self.rows.look(&place.row_key, &mut |stored| found = Some(Extent::of(stored)))?;
+        place.before = found.map(|extent| sound(extent, "data")).transpose()?;
         Ok(place)
     }
 
@@ -171,68 +170,30 @@ impl ShardTxn<'_, '_> {
             self.rows.put(RowKey::SessionAge { home, bucket, client, lane: number }.encode(), Bytes::new());
         }
     }
-
-    /// Whether the new owner will have to hear of changes.
-    pub(crate) fn is_leaving(&self) -> bool {
-        matches!(self.state.phase, Some(Phase::BePulling(_)))
-    }
-
-    /// If the shard is leaving: notes that a row changed, under the next change number. A row has at most one note, the
-    /// latest; with it travels what the row is when the new owner asks.
-    pub(crate) fn note_change(
-        &mut self,
-        kind: RowKind,
-        key: &Bytes,
-        bytes: usize,
-    ) -> Result<(), EngineError> {
-        let home = self.home();
-        let Some(Phase::BePulling(moving)) = &mut self.state.phase else { return Ok(()) };
-        moving.changes += 1;
-        let number = moving.changes;
-        self.forget_change(kind, key)?;
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let change = ChangeRow { kind, bytes, key: key.clone() };
-        self.rows.put(RowKey::Change { home, number }.encode(), change.encode());
-        let index = RowKey::ChangeOf { home, kind, key: key.clone() }.encode();
-        self.rows.put(index, number.to_be_bytes().to_vec());
-        Ok(())
-    }
-
-    /// Removes a row's note, if it has one.
-    pub(crate) fn forget_change(&mut self, kind: RowKind, key: &Bytes) -> Result<(), EngineError> {
-        if !self.is_leaving() {
-            return Ok(());
-        }
-        let home = self.home();
-        let index = RowKey::ChangeOf { home, kind, key: key.clone() }.encode();
-        if let Some(number) = self.rows.get(&index)? {
-            let number = sound(decode_u64(&number), "change index")?;
-            self.rows.delete(RowKey::Change { home, number }.encode());
-            self.rows.delete(index);
-        }
-        Ok(())
-    }
 }
 
 /// Where a key's data row is written, from when it was read: so its key is made once.
 pub(crate) struct Place {
     row_key: Bytes,
     /// The row that is there.
-    before: Option<Extent>,
+    pub(crate) before: Option<Extent>,
 }
 
 /// What the counts and indexes must know of a data row that is replaced.
 #[derive(Clone, Copy)]
-struct Extent {
+pub(crate) struct Extent {
     /// The value's length.
     bytes: u64,
     /// The row's expiry.
     expires_at_ms: u64,
+    /// The number of its change row, if it names one.
+    pub(crate) note: Option<u64>,
 }
 
-impl From<&DataRow> for Extent {
-    fn from(row: &DataRow) -> Self {
-        Self { bytes: row.value.len() as u64, expires_at_ms: row.expires_at_ms }
+impl Extent {
+    fn of(stored: &Bytes) -> Option<Self> {
+        let (expires_at_ms, bytes) = DataRow::decode_head(stored)?;
+        Some(Self { bytes, expires_at_ms, note: DataRow::note(stored) })
     }
 }
 
@@ -251,5 +212,5 @@ pub(crate) fn read_session(
 /// A data row as stored, in any view, by the key of [`RowKey::Data`].
 pub(crate) fn read_data(rows: &dyn Reader, row_key: &[u8]) -> Result<Option<DataRow>, EngineError> {
     let Some(bytes) = rows.get(row_key)? else { return Ok(None) };
-    sound(DataRow::decode(&bytes), "data").map(Some)
+    sound(DataRow::decode_stored(&bytes), "data").map(Some)
 }

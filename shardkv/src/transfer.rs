@@ -171,7 +171,7 @@ impl<'r> Cutter<'r> {
         let rows = self.rows;
         for row in rows.scan(&self.home.key(table, &[key]), &self.home.table_end(table)) {
             let (key, value) = row?;
-            let key = key.slice(TABLE_PREFIX_BYTES..);
+            let (key, value) = (key.slice(TABLE_PREFIX_BYTES..), travelling(kind, value));
             if !self.fits(&key, Some(&value)) {
                 return Ok(Some(key));
             }
@@ -301,7 +301,8 @@ impl<'r> Cutter<'r> {
             RowKind::Data => Table::Data,
             RowKind::Session => Table::Session,
         };
-        self.rows.get(&self.home.key(table, &[&change.key]))
+        let stored = self.rows.get(&self.home.key(table, &[&change.key]))?;
+        Ok(stored.map(|stored| travelling(change.kind, stored)))
     }
 
     // At least one row, however large.
@@ -340,6 +341,10 @@ impl<'r> Cutter<'r> {
             ..Chunk::default()
         }
     }
+}
+
+fn travelling(kind: RowKind, stored: Bytes) -> Bytes {
+    if kind == RowKind::Data { DataRow::without_note(stored) } else { stored }
 }
 
 /// What a row counts in a chunk.
