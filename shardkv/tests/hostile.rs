@@ -86,11 +86,9 @@ fn cursor() -> impl Strategy<Value = Option<TransferCursor>> {
 
 // Rows that are right, nearly right, or anything.
 fn row() -> BoxedStrategy<Row> {
-    // With a note, as only the old owner may have it.
-    let head = prop_oneof![7 => Just(vec![1]), 1 => Just(vec![2, 0, 0, 0, 0, 0, 0, 0, 1, 1])];
-    let data = (head, number(), number(), bytes()).prop_map(|(head, version, expiry, value)| {
+    let data = (number(), number(), bytes()).prop_map(|(version, expiry, value)| {
         let (version, expiry) = (version.to_be_bytes(), expiry.to_be_bytes());
-        Bytes::from([&head[..], &version, &expiry, &value].concat())
+        Bytes::from([&[1][..], &version, &expiry, &value].concat())
     });
     let session = (number(), number(), 0u8..4, 0u8..2).prop_map(|(seq, issued, code, batch)| {
         let (seq, issued) = (seq.to_be_bytes(), issued.to_be_bytes());

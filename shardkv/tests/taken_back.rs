@@ -1,13 +1,14 @@
 //! B27: a move that is taken back after the seal, while its new owner is dead. Only the new owner knows whether it has served the shard:
-//! until it is back nobody does, and then the shard returns with everything that was written.
+//! until it is back nobody does, and then the shard returns with everything that was written. And the notes that a move leaves behind.
 
 mod world;
 
-use flotilla_shardkv::Options;
 use flotilla_shardkv::api::command::Kind;
-use flotilla_shardkv::api::{Code, Reply, ShardPhase};
+use flotilla_shardkv::api::{Code, Reply, ShardPhase, TransferAnswer};
+use flotilla_shardkv::values::DataRow;
+use flotilla_shardkv::{Options, Outcome};
 use flotilla_types::{ConfigNum, GroupId, Machine, ShardConfig, ShardId};
-use world::{Group, World, copy, put};
+use world::{Group, World, copy, delete, put};
 
 const OLD: GroupId = GroupId(1);
 const NEW: GroupId = GroupId(2);
@@ -91,4 +92,41 @@ fn a_shard_whose_new_owner_died_before_it_had_everything_comes_back() {
 #[test]
 fn a_shard_whose_new_owner_died_after_it_had_served_comes_back_with_its_writes() {
     comes_back(true);
+}
+
+/// After each command the world checks that the key has one note at most, and that something leads to it.
+#[test]
+fn notes_of_moves_that_were_taken_back_do_not_pile_up() {
+    // Whether the key is deleted or written: in a move, after that is taken back, and in the next move.
+    for deletes in 0..8 {
+        let mut world = there_and_back();
+        world.configs.push(ShardConfig { num: 4, shards: vec![NEW.get()] });
+        adopt(&mut world, 1);
+        write(&mut world, OLD, b"before");
+        for step in 0..3 {
+            adopt(&mut world, step + 2);
+            match deletes >> step & 1 {
+                0 => write(&mut world, OLD, b"again"),
+                _ => drop(world.write(OLD, KEY, None, delete(KEY))),
+            }
+        }
+        world.settle();
+        let found = read(&mut world, NEW);
+        assert_eq!(found.code(), if deletes < 4 { Code::Ok } else { Code::NoKey }, "{deletes:03b}");
+    }
+}
+
+#[test]
+fn a_piece_that_brings_a_note_is_refused() {
+    let mut world = there_and_back();
+    adopt(&mut world, 1);
+    write(&mut world, OLD, b"before");
+    adopt(&mut world, 2);
+    let pull = world.pull_of(NEW, SHARD).expect("the shard is on its way");
+    let Outcome::Transfer(TransferAnswer::Chunk(mut chunk)) = world.perform(NEW, &pull) else {
+        panic!("no piece")
+    };
+    let row = DataRow { version: 1, expires_at_ms: 0, value: copy(b"before") };
+    chunk.rows[0].value = Some(row.encode_noted(1).into());
+    assert_eq!(group(&mut world, NEW).commit(Kind::InsertShards(chunk)).code(), Code::Invalid);
 }
