@@ -96,7 +96,7 @@ fn rows() -> Vec<Vec<u8>> {
         RowKey::Expiry { home, at_ms: 4, key: Bytes::from_static(b"key") },
     ];
     let mut found: Vec<_> = keys.iter().map(|key| [vec![0], key.encode()].concat()).collect();
-    found.extend([data().encode(), data().encode_noted(7)].map(|row| [vec![1], row].concat()));
+    found.push([vec![1], data().encode()].concat());
     found.push([vec![2], session().encode()].concat());
     found
 }
