@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flotilla_client::{Client, ClientOptions};
-use flotilla_proto::env::Environment;
+use flotilla_env::Environment;
 
 use crate::args::Common;
 use crate::exit;

@@ -9,16 +9,16 @@ use std::future::Future;
 use std::time::Duration;
 
 use anyhow::Result;
+use flotilla_env::Environment;
+use flotilla_env::net::{GrpcService, Lane};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
     Directory, GetCareRequest, GetCareResponse, QueryRequest, QueryResponse, ShardConfig,
 };
-use flotilla_proto::env::Environment;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{
     GetDigestRequest, GetDigestResponse, GetStatusRequest, GetStatusResponse, ReplicaStatus,
 };
-use flotilla_proto::net::{GrpcService, Lane};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use futures::future::join_all;
 use tonic::{Code, Response, Status};

@@ -13,7 +13,7 @@ use flotilla_types::{GroupId, ShardId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::backoff::Backoff;
+use crate::BACKOFF;
 use crate::client::{Client, until};
 use crate::controller::{self, Question};
 use crate::drive::{Exchange, drive, rpc};
@@ -167,7 +167,7 @@ impl Admin {
         let until = until(wait);
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let lock = Lock { name: name.to_owned(), holder: holder.to_owned(), ttl_ms, again: false };
-        let mut backoff = Backoff::default();
+        let mut backoff = BACKOFF;
         loop {
             let answer = self.change(Change::Lock(lock.clone())).await?;
             match answer.code() {
@@ -179,7 +179,7 @@ impl Admin {
                 }
                 _ => {}
             }
-            let pause = backoff.next(&*self.client.shared().env.random, Duration::ZERO);
+            let pause = backoff.next_delay(&*self.client.shared().env.random);
             tokio::time::sleep(pause.min(until.saturating_duration_since(Instant::now()))).await;
         }
     }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::{Directory, ShardConfig};
-use flotilla_proto::env::Environment;
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{self as kv, Code, Consistency, Op, Reply};
 use flotilla_types::{Bytes, ClusterId, ShardId};

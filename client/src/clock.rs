@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use flotilla_proto::env::Clock;
+use flotilla_env::Clock;
 use tokio::time::Instant;
 
 /// A difference up to this is left alone: answers travel, and shards' clocks are stamped, not shared.

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use flotilla_proto::net::is_refused;
+use flotilla_env::net::is_refused;
 use tonic::Status;
 
 /// How an endpoint failed.

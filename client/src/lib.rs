@@ -2,7 +2,7 @@
 //!
 //! ```no_run
 //! use flotilla_client::{Client, ClientOptions, Expected, ScanOptions, ScanRange};
-//! use flotilla_proto::env::Environment;
+//! use flotilla_env::Environment;
 //!
 //! # async fn example() -> Result<(), flotilla_client::ClientError> {
 //! let options = ClientOptions::new(["127.0.0.1:7101", "127.0.0.1:7102"]);
@@ -48,7 +48,7 @@
 //! * A call ends by its deadline. Everything is bounded: lanes, calls in flight, queues, message sizes; past a bound calls
 //!   wait.
 //! * Dropping a call's future leaves its outcome unknown, and nothing else.
-//! * Clock, randomness, network and tasks come from the [`Environment`](flotilla_proto::env::Environment), timers from
+//! * Clock, randomness, network and tasks come from the [`Environment`](flotilla_env::Environment), timers from
 //!   tokio: in a simulation a client is deterministic.
 //!
 //! # What is where
@@ -62,7 +62,6 @@
 //! Absent: transactions over several shards, caching of values, and TLS.
 
 mod admin;
-mod backoff;
 mod batch;
 mod check;
 mod client;
@@ -100,3 +99,7 @@ pub use scan::{Scan, ScanOptions, ScanRange};
 pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};
 pub use topology::View;
 pub use values::{Cas, Expected, Read, Versioned, Written};
+
+/// The backoff between attempts. It starts low, because most retries follow a leader change that is already over.
+const BACKOFF: flotilla_env::Backoff =
+    flotilla_env::Backoff::new(std::time::Duration::from_millis(4), std::time::Duration::from_millis(400));

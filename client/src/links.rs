@@ -3,11 +3,11 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use flotilla_env::Environment;
+use flotilla_env::net::{GrpcService, Lane, Network};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
-use flotilla_proto::env::Environment;
 use flotilla_proto::identity::stamp;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
-use flotilla_proto::net::{GrpcService, Lane, Network};
 use flotilla_types::ClusterId;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::QueryResponse;
-use flotilla_proto::env::Environment;
 use flotilla_types::ClusterId;
 use parking_lot::Mutex;
 

@@ -9,7 +9,7 @@ use flotilla_proto::ctrl_v1::{QueryResponse, WatchConfigRequest, WatchConfigResp
 use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
-use crate::backoff::Backoff;
+use crate::BACKOFF;
 use crate::controller;
 use crate::failure::{Failure, FailureKind};
 use crate::shared::Shared;
@@ -25,7 +25,7 @@ const POLL: Duration = Duration::from_millis(100);
 
 /// Runs until the client is dropped.
 pub(crate) async fn keep_fresh(shared: Shared) {
-    let mut backoff = Backoff::default();
+    let mut backoff = BACKOFF;
     // Many clients spread over the controllers.
     let first = usize::try_from(shared.env.random.below(64)).unwrap_or(0);
     for turn in first.. {
@@ -36,10 +36,10 @@ pub(crate) async fn keep_fresh(shared: Shared) {
             tracing::debug!(%failure, "configuration stream ended");
         }
         if began.elapsed() > OPEN {
-            backoff = Backoff::default();
+            backoff = BACKOFF;
         }
         ask(&shared).await;
-        let pause = backoff.next(&*shared.env.random, POLL);
+        let pause = POLL + backoff.next_delay(&*shared.env.random);
         // A cry for news ends the wait.
         let _ = timeout(pause, shared.topology.stale.notified()).await;
     }

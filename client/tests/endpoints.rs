@@ -68,7 +68,7 @@ async fn silence() {
 
 #[tokio::test]
 async fn another_grpc_server() {
-    let env = flotilla_proto::env::Environment::real();
+    let env = flotilla_env::Environment::real();
     let listener = env.network.listen("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let address = listener.address().to_string();
     let stop = env.spawner.token().clone();

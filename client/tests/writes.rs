@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use common::{Act, TIME_MS, World, closed_port, connect, hinted, now_ms, ok, options, refuse, try_connect};
 use flotilla_client::{Batch, BatchResult, Cas, ClientError, Expected, Kind, OpResult};
-use flotilla_proto::env::{Clock, Environment};
+use flotilla_env::{Clock, Environment};
 use flotilla_proto::kv_v1::{Code, CommandRequest, Hint, Reply, WriteId};
 use flotilla_types::Bytes;
 

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::Environment;
+use flotilla_env::net::{GrpcService, Lane};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, Beat, BeatRequest, BeatResponse, Directory, GetCareRequest, HandOverRequest,
@@ -10,9 +12,7 @@ use flotilla_proto::ctrl_v1::{
     Report, ReportLoadsRequest, ReportRequest, Response, ShardConfig, WatchConfigRequest,
     WatchConfigResponse,
 };
-use flotilla_proto::env::Environment;
 use flotilla_proto::identity::stamp;
-use flotilla_proto::net::{GrpcService, Lane};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{ClusterId, ConfigNum, NodeId};
 use parking_lot::Mutex;

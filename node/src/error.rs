@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use flotilla_proto::net::NetworkError;
+use flotilla_env::net::NetworkError;
 use flotilla_raft_store::StoreError;
 
 use crate::options::OptionsError;

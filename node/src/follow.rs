@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use flotilla_env::failpoints::site;
 use flotilla_proto::ctrl_v1::WatchConfigRequest;
-use flotilla_proto::faults::site;
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
 use tokio::time::{sleep, timeout, timeout_at};

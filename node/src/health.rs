@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotilla_proto::DESCRIPTORS;
 use flotilla_raft_store::Group;
-use flotilla_types::Machine;
+use flotilla_types::StateMachine;
 use tokio::time::sleep_until;
 use tonic::service::RoutesBuilder;
 use tonic_health::ServingStatus;
@@ -81,7 +81,7 @@ pub fn lack(replicas: &Replicas) -> Option<String> {
     stopped.chain(running).next().map(|(gid, lack)| format!("its replica of group {gid} {lack}"))
 }
 
-fn lack_of<M: Machine>(group: &Group<M>) -> Option<String> {
+fn lack_of<M: StateMachine>(group: &Group<M>) -> Option<String> {
     match group.behind() {
         None => Some("is getting a snapshot".to_owned()),
         Some(_) if group.leader().is_none() => Some("has no leader".to_owned()),

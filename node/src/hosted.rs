@@ -1,6 +1,6 @@
 //! One hosted replica: what it replicates, and how it ends.
 
-use flotilla_proto::env::Spawner;
+use flotilla_env::Spawner;
 use flotilla_raft_store::{Group, Leader, RaftServer, ReplicaId, Role};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::ShardKv;

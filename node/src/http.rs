@@ -14,8 +14,8 @@ use axum::http::header::CONNECTION;
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use flotilla_env::net::{NetworkError, serve_operators};
 use flotilla_proto::kv_v1::{GetStatusResponse, MoveProgress, ReplicaStatus, ShardPhase};
-use flotilla_proto::net::{NetworkError, serve_operators};
 use tokio::net::TcpListener;
 
 use crate::health;

@@ -18,9 +18,8 @@
 //! * [`services`]: the gRPC doors; [`http`] is the operators'.
 //!
 //! Invariants: the shell decides nothing about data or ownership (machines do); everything that reaches for the
-//! world goes through the [`Environment`](flotilla_proto::env::Environment); every queue and every wait is bounded.
+//! world goes through the [`Environment`](flotilla_env::Environment); every queue and every wait is bounded.
 
-pub mod backoff;
 pub mod balance;
 pub mod bootstrap;
 pub mod caretaker;
@@ -49,3 +48,7 @@ pub mod topology;
 pub use error::NodeError;
 pub use node::Node;
 pub use options::{NodeOptions, OptionsError, Settings};
+
+/// The backoff between attempts of a node's background work.
+const BACKOFF: flotilla_env::Backoff =
+    flotilla_env::Backoff::new(std::time::Duration::from_millis(10), std::time::Duration::from_millis(500));

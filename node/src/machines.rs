@@ -3,7 +3,7 @@
 use flotilla_raft_store::{GroupLimits, GroupOptions, RaftTimings, ReplicaId};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::ShardKv;
-use flotilla_types::Machine;
+use flotilla_types::StateMachine;
 use futures::future::BoxFuture;
 
 use crate::options::Settings;
@@ -16,26 +16,26 @@ pub struct Idle;
 impl Performer<ShardCtrler> for Idle {
     fn perform(
         &self,
-        action: <ShardCtrler as Machine>::Action,
-    ) -> BoxFuture<'static, Result<<ShardCtrler as Machine>::Outcome, Failure>> {
+        action: <ShardCtrler as StateMachine>::Action,
+    ) -> BoxFuture<'static, Result<<ShardCtrler as StateMachine>::Outcome, Failure>> {
         match action {}
     }
 }
 
 /// The controller's options.
-pub fn controller_options(_node: &Local) -> <ShardCtrler as Machine>::Options {
+pub fn controller_options(_node: &Local) -> <ShardCtrler as StateMachine>::Options {
     flotilla_shardctrler::Options::default()
 }
 
 /// A shard group's options; none as long as nobody said how many shards there are.
-pub fn shard_options(node: &Local, replica: ReplicaId) -> Option<<ShardKv as Machine>::Options> {
+pub fn shard_options(node: &Local, replica: ReplicaId) -> Option<<ShardKv as StateMachine>::Options> {
     let shards = node.topology.now().directory.shards;
     let (ReplicaId { gid, incarnation, .. }, limits) = (replica, node.options.settings.kv_limits);
     (shards > 0).then_some(flotilla_shardkv::Options { gid, incarnation, shards, limits })
 }
 
 /// A group's options from the node's settings.
-pub fn group_options<M: Machine>(
+pub fn group_options<M: StateMachine>(
     settings: &Settings,
     replica: ReplicaId,
     machine: M::Options,

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::failpoints::site;
 use flotilla_proto::ctrl_v1::{Code, GroupRecord, Placed, Report};
-use flotilla_proto::faults::site;
 use flotilla_raft_store::{Group, MemberError, Members, Peer, Role};
-use flotilla_types::{GroupId, Machine, MemberId};
+use flotilla_types::{GroupId, MemberId, StateMachine};
 use tokio::time::timeout_at;
 use tracing::{debug, info, warn};
 
@@ -20,7 +20,7 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 const LAG_MAX: u64 = 1000;
 
 /// Runs until the group stops.
-pub async fn keep<M: Machine>(group: Group<M>, node: Arc<Local>) {
+pub async fn keep<M: StateMachine>(group: Group<M>, node: Arc<Local>) {
     let mut known = node.topology.watch();
     let mut progress = group.watch();
     loop {
@@ -54,7 +54,7 @@ pub async fn keep<M: Machine>(group: Group<M>, node: Arc<Local>) {
     }
 }
 
-async fn look<M: Machine>(group: &Group<M>, node: &Local) {
+async fn look<M: StateMachine>(group: &Group<M>, node: &Local) {
     let known = node.topology.now();
     let id = group.id();
     let same =
@@ -91,7 +91,7 @@ async fn look<M: Machine>(group: &Group<M>, node: &Local) {
 }
 
 /// Removes learners that nobody wants; while the voters are to change, only those that have a successor.
-async fn remove_learners<M: Machine>(
+async fn remove_learners<M: StateMachine>(
     group: &Group<M>,
     wanted: &BTreeMap<MemberId, Peer>,
     present: &Members,
@@ -111,7 +111,7 @@ async fn remove_learners<M: Machine>(
     }
 }
 
-async fn change<M: Machine>(group: &Group<M>, wanted: &BTreeMap<MemberId, Peer>, present: &Members) {
+async fn change<M: StateMachine>(group: &Group<M>, wanted: &BTreeMap<MemberId, Peer>, present: &Members) {
     let heard = group.heard(group.patience());
     let known = |member| present.voters.contains_key(member) || present.learners.contains_key(member);
     let missing: Vec<_> = wanted.iter().filter(|(member, _)| !known(member)).collect();
@@ -151,7 +151,7 @@ async fn change<M: Machine>(group: &Group<M>, wanted: &BTreeMap<MemberId, Peer>,
 
 /// Tells the controller that the change it decided has been made. Only a leader whose majority says so: an older one may know of
 /// other members.
-async fn confirm<M: Machine>(
+async fn confirm<M: StateMachine>(
     group: &Group<M>,
     record: &GroupRecord,
     revision: u64,
@@ -170,7 +170,7 @@ async fn confirm<M: Machine>(
     }
 }
 
-fn report<M: Machine>(group: &Group<M>, result: Result<(), MemberError>) {
+fn report<M: StateMachine>(group: &Group<M>, result: Result<(), MemberError>) {
     match result {
         Ok(()) => {}
         Err(MemberError::NotLeader { .. } | MemberError::InProgress(_)) => {}

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_env::Environment;
+use flotilla_env::net::Listener;
+use flotilla_env::process::Process;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerServiceServer;
-use flotilla_proto::env::Environment;
 use flotilla_proto::freeze_v1::freeze_service_server::FreezeServiceServer;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
 use flotilla_proto::migration_v1::migration_service_server::MigrationServiceServer;
-use flotilla_proto::net::Listener;
-use flotilla_proto::process::Process;
 use flotilla_proto::restore_v1::restore_service_server::RestoreServiceServer;
 use flotilla_raft_store::{Disk, RaftServer, RocksDisk, RocksOptions, Store, StoreOptions, Writer};
 use flotilla_types::GroupId;

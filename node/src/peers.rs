@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::env::Environment;
-use flotilla_proto::faults::site;
+use flotilla_env::Environment;
+use flotilla_env::failpoints::site;
+use flotilla_env::net::{GrpcService, Lane};
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
 use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse};
 use flotilla_proto::identity::stamp;
@@ -15,7 +16,6 @@ use flotilla_proto::kv_v1::{
     Code, Consistency, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest,
     GetShardsDataResponse, Hint, ScanRequest,
 };
-use flotilla_proto::net::{GrpcService, Lane};
 use flotilla_proto::restore_v1;
 use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;

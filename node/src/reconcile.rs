@@ -17,10 +17,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::env::Environment;
-use flotilla_proto::faults::{mark, site};
+use flotilla_env::Environment;
+use flotilla_env::failpoints::{mark, site};
 use flotilla_raft_store::Group;
-use flotilla_types::Machine;
+use flotilla_types::StateMachine;
 use flotilla_types::limits::SHARDS_MAX;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
@@ -28,7 +28,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
-use crate::backoff;
+use crate::BACKOFF;
 
 /// The most pieces of work of one group at a time: a move of every shard there can be, and the rest. What uses the
 /// network waits for its turn in the performer.
@@ -50,7 +50,7 @@ const SLOW_PROPOSAL_MS: u64 = 1500;
 pub struct Failure(pub String);
 
 /// Does the I/O of one kind of machine.
-pub trait Performer<M: Machine>: Send + Sync + 'static {
+pub trait Performer<M: StateMachine>: Send + Sync + 'static {
     /// Performs one action. Must bound its own time; may be dropped at any await.
     fn perform(&self, action: M::Action) -> BoxFuture<'static, Result<M::Outcome, Failure>>;
 
@@ -103,7 +103,7 @@ pub trait Performer<M: Machine>: Send + Sync + 'static {
 }
 
 /// How a piece of work ended: which step failed, and why.
-type Carried<M> = Result<(), (<M as Machine>::Action, Failure)>;
+type Carried<M> = Result<(), (<M as StateMachine>::Action, Failure)>;
 
 struct Waiting<A> {
     action: A,
@@ -111,7 +111,7 @@ struct Waiting<A> {
     until: Instant,
 }
 
-struct Reconciler<M: Machine> {
+struct Reconciler<M: StateMachine> {
     group: Group<M>,
     performer: Arc<dyn Performer<M>>,
     env: Environment,
@@ -121,7 +121,7 @@ struct Reconciler<M: Machine> {
 }
 
 /// Runs until the group stops.
-pub async fn reconcile<M: Machine>(group: Group<M>, performer: Arc<dyn Performer<M>>, env: Environment) {
+pub async fn reconcile<M: StateMachine>(group: Group<M>, performer: Arc<dyn Performer<M>>, env: Environment) {
     let mut progress = group.watch();
     let mut reconciler = Reconciler {
         group,
@@ -150,7 +150,7 @@ pub async fn reconcile<M: Machine>(group: Group<M>, performer: Arc<dyn Performer
     }
 }
 
-impl<M: Machine> Reconciler<M> {
+impl<M: StateMachine> Reconciler<M> {
     // A busy group spends nearly all its time between two looks. Work goes on meanwhile: writers may be waiting for it.
     async fn work_until(&mut self, until: Instant) {
         let mut over = pin!(sleep_until(until));
@@ -212,12 +212,12 @@ impl<M: Machine> Reconciler<M> {
         let failures = before.map_or(0, |waiting| waiting.failures).saturating_add(1);
         debug!(gid = %self.group.id().gid, ?action, failures, %failure, "work came to nothing");
         self.performer.failed(&action, failures, &failure);
-        let until = Instant::now() + backoff::wait(failures, &*self.env.random);
+        let until = Instant::now() + BACKOFF.delay_after(failures, &*self.env.random);
         self.waiting.push(Waiting { action, failures, until });
     }
 }
 
-async fn carry_out<M: Machine>(
+async fn carry_out<M: StateMachine>(
     group: &Group<M>,
     performer: &dyn Performer<M>,
     action: M::Action,
@@ -265,7 +265,7 @@ async fn carry_out<M: Machine>(
     Ok(())
 }
 
-async fn record<M: Machine>(
+async fn record<M: StateMachine>(
     group: &Group<M>,
     performer: &dyn Performer<M>,
     action: &M::Action,

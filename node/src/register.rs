@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
-use crate::backoff;
+use crate::BACKOFF;
 use crate::error::NodeError;
 use crate::replicas::Local;
 use crate::topology::Knowledge;
@@ -51,7 +51,7 @@ pub async fn announce(local: Arc<Local>, fatal: watch::Sender<Option<Arc<NodeErr
             Err(status) => debug!(message = status.message(), "controller not reached"),
         }
         failures = failures.saturating_add(1);
-        let wait: Duration = backoff::wait(failures, &*local.env.random);
+        let wait: Duration = BACKOFF.delay_after(failures, &*local.env.random);
         sleep(wait).await;
     }
 }

@@ -6,10 +6,10 @@ use std::collections::VecDeque;
 
 use common::dump::{Dump, dump_at};
 use common::{Cluster, copy, now_ms, put, until};
-use flotilla_backup::{BackupError, Piece};
-use flotilla_cloud_migration::dump::{DumpReader, Manifest};
+use flotilla_dump::{DumpReader, Manifest};
 use flotilla_node::migration::freeze::FreezeSpec;
 use flotilla_node::migration::restore::{Pieces, Restore, RestoreError};
+use flotilla_objstore::{BackupError, Piece};
 use flotilla_proto::kv_v1::{Code, Get, op};
 use flotilla_shardctrler::api::command::{Command, Kind, Move};
 use flotilla_types::{GroupId, ShardId};

@@ -1,23 +1,13 @@
-//! The wire: protobuf files, generated code, and the environment through which bytes leave a process.
+//! The gRPC protocol: `.proto` files and the code generated from them.
 //!
-//! * `proto/*.proto` are the contract. Messages that are replicated are defined once, in a pure crate, and mapped
+//! * `proto/*.proto` are the contract. Messages that are replicated are defined once, in an `api` crate, and mapped
 //!   here by name ([`kv_v1`], [`ctrl_v1`] use them directly), so no conversion can lose a field.
-//! * [`net`]: [`net::Network`] gives a gRPC service for an address and serves one at an address: TCP in production,
-//!   anything else in simulation.
-//! * [`env`](mod@env): clock, randomness, tasks and network, together: what a node or a client is started with.
-//! * [`process`]: whose a task is, so that a simulation can pause one of its processes.
-//! * [`faults`]: places where a simulation makes the unusual happen, and marks that it counts.
 //! * [`identity`]: which cluster a request is meant for.
 //! * [`cursor`]: the opaque cursor of a scan, the one corner that uses bincode.
 
-mod accept;
 mod codec;
 pub mod cursor;
-pub mod env;
-pub mod faults;
 pub mod identity;
-pub mod net;
-pub mod process;
 
 /// Raft between the replicas of a group.
 pub mod raft_v1 {
@@ -29,7 +19,7 @@ pub mod raft_v1 {
 pub mod kv_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.kv.v1");
-    pub use flotilla_shardkv::api::*;
+    pub use flotilla_shardkv_api::*;
 }
 
 /// How a cloud migration makes groups read-only: `FreezeService`.
@@ -48,12 +38,12 @@ pub mod restore_v1 {
 pub mod ctrl_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.ctrl.v1");
-    pub use flotilla_shardctrler::api::command::{
+    pub use flotilla_shardctrler_api::command::{
         CancelMove, ChangeReplicas, Configure, Drain, Join, Leave, Lock, Move, MoveMany, NewGroup, Placed,
         Register, Report, Unlock,
     };
-    pub use flotilla_shardctrler::api::settings;
-    pub use flotilla_shardctrler::api::{
+    pub use flotilla_shardctrler_api::settings;
+    pub use flotilla_shardctrler_api::{
         Cause, Change, ClusterSettings, Code, Directory, GroupRecord, GroupState, NodeRecord, Replica,
         Response,
     };
@@ -64,7 +54,7 @@ pub mod ctrl_v1 {
 pub mod migration_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.migration.v1");
-    pub use flotilla_cloud_migration::{
+    pub use flotilla_cloud_migration_api::{
         Ack, Compensation, Dumped, Event, Failure, File, Freeze, FreezeUntil, Group, Options, Owner, Part,
         Record, Stage, State, Target, Totals, Undo, Upload,
     };

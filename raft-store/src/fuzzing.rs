@@ -188,7 +188,7 @@ mod tests {
 
     // Says which file it was, if one panics.
     fn replay(name: &str, target: fn(&[u8])) {
-        let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(name);
+        let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus").join(name);
         let entries = fs::read_dir(&folder).expect("the corpus is part of the repository");
         let paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
         assert!(!paths.is_empty(), "{} is empty", folder.display());

@@ -4,7 +4,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use flotilla_proto::process::Process;
+use flotilla_env::process::Process;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
 /// Where openraft's tasks run.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_proto::env::{Clock, Environment};
+use flotilla_env::{Clock, Environment};
 use flotilla_types::{ClusterId, DiskId, NodeId, WriteOp};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -34,7 +34,7 @@ use crate::log::record::{Destroyed, Format, Round, seal, unseal};
 use crate::log::writer::{LogWriter, Writer};
 use crate::net::exchange::Ways;
 use crate::net::link::Addresses;
-use crate::net::throttle::Throttle;
+use flotilla_env::RateLimiter;
 
 /// The layout that this software writes. Since 3 a row may name its note.
 const FORMAT: u32 = 3;
@@ -43,6 +43,8 @@ const FORMAT_MIN: u32 = 2;
 const IDENTITY: &str = "identity";
 /// The directory with one for each replica.
 const DATA: &str = "data";
+/// The longest wait of a snapshot chunk for the rate limiter. The receiver gives up on a stream that is silent for long.
+const SNAPSHOT_CHUNK_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// How to open a node's directory.
 #[derive(Clone)]
@@ -103,7 +105,7 @@ pub struct Store {
     // The writer stops before the log closes, and the directory is given up last.
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) log: Arc<dyn LogEngine>,
-    pub(crate) throttle: Arc<Throttle>,
+    pub(crate) throttle: RateLimiter,
     pub(crate) addresses: Arc<Addresses>,
     pub(crate) ways: Arc<Ways>,
     /// Its leaders count their heartbeats from here.
@@ -159,7 +161,7 @@ impl Store {
             disk: options.disk,
             writer: Arc::new(writer),
             log,
-            throttle: Arc::default(),
+            throttle: RateLimiter::new(0).with_max_wait(SNAPSHOT_CHUNK_WAIT_MAX),
             addresses: Arc::default(),
             ways: Arc::default(),
             since: last_moment(&*env.clock),
@@ -170,7 +172,7 @@ impl Store {
 
     /// Limits how fast this node's replicas send snapshots, all together; 0: not at all.
     pub fn throttle_snapshots(&self, bytes_per_second: u64) {
-        self.throttle.set(bytes_per_second);
+        self.throttle.set_rate(bytes_per_second);
     }
 
     /// Tells this node's replicas where other nodes are reached now: that counts, not what their groups' members remember.

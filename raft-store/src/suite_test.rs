@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flotilla_proto::env::Environment;
+use flotilla_env::Environment;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId};
 use futures::{StreamExt, stream};
@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::convert::vote_from;
 use crate::data::dir::ReplicaDir;
 use crate::data::snapshot::StoredSnapshot;
-use crate::data::state_machine::StateMachine;
+use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::view::Replica;
 use crate::ids::ReplicaId;
 use crate::log::replica::{ReplicaLog, read_state};
@@ -29,8 +29,10 @@ struct Builder {
     tail_bytes_max: usize,
 }
 
-impl StoreBuilder<C, LogStore, StateMachine<Kv>, (TempDir, Arc<Store>)> for Builder {
-    async fn build(&self) -> Result<((TempDir, Arc<Store>), LogStore, StateMachine<Kv>), StorageError<C>> {
+impl StoreBuilder<C, LogStore, RaftStateMachineImpl<Kv>, (TempDir, Arc<Store>)> for Builder {
+    async fn build(
+        &self,
+    ) -> Result<((TempDir, Arc<Store>), LogStore, RaftStateMachineImpl<Kv>), StorageError<C>> {
         let dir = tempfile::tempdir().expect("temporary directory");
         let options = StoreOptions::new(dir.path(), ClusterId(7), NodeId(1));
         let store = Store::open(options, &Environment::real()).expect("store");
@@ -40,7 +42,7 @@ impl StoreBuilder<C, LogStore, StateMachine<Kv>, (TempDir, Arc<Store>)> for Buil
         let mut replica = Replica::open(id, (), replica_dir, db).expect("replica");
         replica.allows_gaps = true;
         let log = Arc::new(log.expect("log"));
-        Ok(((dir, store), LogStore(log.clone()), StateMachine { replica: Arc::new(replica), log }))
+        Ok(((dir, store), LogStore(log.clone()), RaftStateMachineImpl { replica: Arc::new(replica), log }))
     }
 }
 
@@ -69,7 +71,7 @@ async fn a_gap_is_neither_read_nor_applied() {
     assert!(log.limited_get_log_entries(1, 4).await.is_err());
     let mut replica = Arc::into_inner(machine.replica).expect("the only owner");
     replica.allows_gaps = false;
-    let mut machine = StateMachine { replica: Arc::new(replica), log: machine.log };
+    let mut machine = RaftStateMachineImpl { replica: Arc::new(replica), log: machine.log };
     let apply = |indexes: &[u64]| {
         stream::iter(indexes.iter().map(|index| Ok((entry(*index), None))).collect::<Vec<_>>())
     };

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use common::disk::HookedDisk;
 use common::machine::{APPEND, Answer, Command, FILL, FILL_ROW_BYTES, FILLED, Kv, PUT, Query, command};
 use common::{CLUSTER, Cluster, Node, PATIENCE, crash_image, eventually, replica, single};
-use flotilla_proto::env::Environment;
-use flotilla_proto::faults::{mark, site};
+use flotilla_env::Environment;
+use flotilla_env::failpoints::{mark, site};
 use flotilla_raft_store::{Group, GroupLimits, GroupOptions, ProposeError, ReadError, Store, StoreOptions};
 use flotilla_types::NodeId;
 

@@ -19,8 +19,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use common::machine::{Answer, Kv, PUT, Query, command};
 use common::{CLUSTER, PATIENCE, eventually, replica};
-use flotilla_proto::env::Environment;
-use flotilla_proto::net::{GrpcService, Lane, Listener, Network, NetworkError, TcpNetwork};
+use flotilla_env::Environment;
+use flotilla_env::net::{GrpcService, Lane, Listener, Network, NetworkError, TcpNetwork};
 use flotilla_raft_store::{
     Group, GroupOptions, Peer, ProposeError, RaftServer, RaftTimings, Store, StoreOptions,
 };

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use common::machine::{APPEND, Answer, Query, command};
 use common::{Node, PATIENCE, crash_image, eventually, single};
 use flotilla_raft_store::GroupLimits;
-use flotilla_types::{Machine, Reader};
+use flotilla_types::{Reader, StateMachine};
 
 fn temporary(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
@@ -34,7 +34,7 @@ async fn a_pin_keeps_its_moment_and_leaves_nothing_behind() {
         node.group.propose(command(APPEND, "a", "y")).await.expect("a write");
     }
     let value =
-        |machine: &_, rows: &dyn Reader| Machine::query(machine, rows, Query::Get("a")).expect("reads");
+        |machine: &_, rows: &dyn Reader| StateMachine::query(machine, rows, Query::Get("a")).expect("reads");
     assert_eq!(pin.read(value), Answer::Value(Some(vec![b'x'; 30].into())));
     assert!(pin.index() >= 30 && pin.index() == second.index());
 

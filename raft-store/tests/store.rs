@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use common::disk::HookedDisk;
 use common::machine::{APPEND, Answer, FAIL, Kv, PANIC, PUT, Query, command};
 use common::{CLUSTER, Node, PATIENCE, crash_image, eventually, replica, single};
-use flotilla_proto::env::Environment;
+use flotilla_env::Environment;
 use flotilla_raft_store::{
     Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, ReadError, ReplicaId, RocksDisk,
     RocksOptions, Role, Store, StoreError, StoreOptions,

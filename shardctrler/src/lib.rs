@@ -38,7 +38,6 @@
 //! values: a cloud migration is driven by its owner, which claims it), clocks, randomness and hash-ordered collections.
 
 mod address;
-pub mod api;
 mod apply;
 mod draft;
 mod housekeeping;
@@ -54,6 +53,7 @@ mod rows;
 
 pub use api::{Answer, Code, Command, ConfigAnswer, ControllerStatus, Query, Response};
 pub use flotilla_cloud_migration as migration;
+pub use flotilla_shardctrler_api as api;
 pub use machine::{Action, Outcome, ShardCtrler};
 pub use options::Options;
 pub use rebalance::rebalance;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flotilla_cloud_migration::{Record, Restoring};
 use flotilla_types::engine::prefix_end;
-use flotilla_types::{Bytes, ConfigNum, EngineError, Machine, Reader, ShardConfig, Txn, Wire};
+use flotilla_types::{Bytes, ConfigNum, EngineError, Reader, ShardConfig, StateMachine, Txn, Wire};
 
 use crate::api::command::Bootstrap;
 use crate::api::{Answer, Command, Directory, GroupRecord, GroupState, NodeRecord, Query, Response};
@@ -100,7 +100,7 @@ impl ShardCtrler {
     }
 }
 
-impl Machine for ShardCtrler {
+impl StateMachine for ShardCtrler {
     type Options = Options;
     type Command = Command;
     type Response = Response;

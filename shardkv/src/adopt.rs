@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, Txn, Wire};
 
 use crate::api::{Code, Reply};
@@ -106,7 +106,7 @@ impl ShardKv {
         let mut state = self.state(shard).clone();
         let me = self.options.gid;
         match (&state.phase, before == me, after == me) {
-            (Some(Phase::Serving(_)), true, false) if planted::is(Bug::KeepsLostShard) => return,
+            (Some(Phase::Serving(_)), true, false) if mutants::is(Bug::KeepsLostShard) => return,
             (Some(Phase::Serving(_)), true, false) => state.start_leaving(num, after),
             (None, false, true) if before == GroupId::NOBODY => state.start_empty(num),
             (None, false, true) => state.start_coming(num, before),

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use flotilla_types::engine::Row as StoredRow;
-use flotilla_types::machine::Bulk;
+use flotilla_types::state_machine::Bulk;
 use flotilla_types::{ConfigNum, ShardId};
 
 use crate::api::command::Kind;

@@ -13,7 +13,7 @@
 
 use std::sync::Arc;
 
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{EngineError, Reader, Txn, Wire};
 
 use crate::api::command::{Kind, Write};
@@ -102,7 +102,7 @@ impl ShardKv {
         write: Write,
     ) -> Result<Option<Reply>, EngineError> {
         let unheard = || self.freezes.values().all(|row| row.beat == 0);
-        if !self.is_frozen() || planted::is(Bug::FreezeAtEdgeOnly) && unheard() {
+        if !self.is_frozen() || mutants::is(Bug::FreezeAtEdgeOnly) && unheard() {
             return Ok(None);
         }
         let Ok(checked) = check(write, self.options.shards) else { return Ok(None) };
@@ -150,7 +150,7 @@ impl ShardKv {
         let (id, mark, config) = (freeze.freeze, self.group.thawed, self.config().get());
         let (code, message) = if id == 0 || freeze.lease_ms == 0 {
             (Code::Invalid, "a freeze needs an id and a lease, both above 0".to_owned())
-        } else if id <= mark && !planted::is(Bug::LateFreezeSticks) {
+        } else if id <= mark && !mutants::is(Bug::LateFreezeSticks) {
             (Code::OutDated, format!("freeze {id} is over: this group was thawed up to {mark}"))
         } else if freeze.config < config {
             (Code::OutDated, format!("freeze {id} is for configuration {}, this is {config}", freeze.config))

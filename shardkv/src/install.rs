@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{ConfigNum, EngineError, GroupId, Reader, ShardId, Txn, shard_of_key};
 
 use crate::api::{Chunk, Code, Last, Reply, Row, RowKind, TransferCursor, TransferPhase};
@@ -95,13 +95,13 @@ impl ShardKv {
         cursor: Option<&TransferCursor>,
     ) -> Option<Pulling> {
         let state = self.shards.get(shard)?;
-        if planted::is(Bug::InstallTwice) && state.serves() && state.acquired == config.get() {
+        if mutants::is(Bug::InstallTwice) && state.serves() && state.acquired == config.get() {
             return Some(Pulling::default());
         }
         let Some(Phase::Pulling(pulling)) = &state.phase else { return None };
         let start = TransferCursor::default();
         let (here, there) = (pulling.cursor.as_ref().unwrap_or(&start), cursor.unwrap_or(&start));
-        let fits = continues(here, there) || planted::is(Bug::InstallTwice);
+        let fits = continues(here, there) || mutants::is(Bug::InstallTwice);
         (state.acquired == config.get() && fits).then(|| pulling.clone())
     }
 
@@ -127,7 +127,7 @@ pub(crate) fn is_heavy(chunk: &Chunk) -> bool {
 // Pulling -> Serving (Gcing, by the debt). Counter, time and floor only grow, so that no version comes twice, nothing
 // expired comes back and no forgotten retry looks new.
 fn crown(state: &mut crate::state::ShardState, last: Last) {
-    if !planted::is(Bug::CounterNotMoved) {
+    if !mutants::is(Bug::CounterNotMoved) {
         state.counter = state.counter.max(last.counter);
     }
     state.time_ms = state.time_ms.max(last.time_ms);

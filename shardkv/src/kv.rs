@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
-use flotilla_types::machine::Bulk;
-use flotilla_types::{ConfigNum, EngineError, GroupId, Machine, Reader, ShardConfig, ShardId, Txn, Wire};
+use flotilla_types::state_machine::Bulk;
+use flotilla_types::{
+    ConfigNum, EngineError, GroupId, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire,
+};
 
 use crate::actions::{Action, Outcome};
 use crate::api::command::Kind;
@@ -127,7 +129,7 @@ impl ShardKv {
     }
 }
 
-impl Machine for ShardKv {
+impl StateMachine for ShardKv {
     type Options = Options;
     type Command = Command;
     type Response = Response;

@@ -1,6 +1,6 @@
 //! What a shard group is: data, sessions, moves. Pure.
 //!
-//! A group is a [`ShardKv`]: a [`Machine`](flotilla_types::Machine) that a Raft group replicates. Through its log come
+//! A group is a [`ShardKv`]: a [`StateMachine`](flotilla_types::StateMachine) that a Raft group replicates. Through its log come
 //! clients' writes, configurations, and the steps of moves; `query` reads without the log; `actions` names what it wants
 //! done outside: fetch the next configuration, pull a piece of a shard, tell an old owner to delete, report progress.
 //!
@@ -73,7 +73,6 @@
 
 mod actions;
 mod adopt;
-pub mod api;
 mod bulk;
 mod check;
 mod digest;
@@ -102,5 +101,6 @@ mod watermarks;
 mod write;
 
 pub use actions::{Action, Outcome};
+pub use flotilla_shardkv_api as api;
 pub use kv::ShardKv;
 pub use options::{KvLimits, Options};

@@ -10,7 +10,7 @@
 //! applied twice.)
 
 use bytes::Bytes;
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{EngineError, Reader};
 
 use crate::api::{Code, Reply, RowKind, WriteId};
@@ -46,7 +46,7 @@ impl ShardTxn<'_, '_> {
         }
         let stored = self.session(id.into())?;
         let live = stored.as_ref().filter(|row| row.issued_at_ms > self.state.floor_ms);
-        if planted::is(Bug::DedupAtPropose) {
+        if mutants::is(Bug::DedupAtPropose) {
             return Ok(Recall::New(stored));
         }
         Ok(match live.map(|row| id.seq.cmp(&row.seq)) {

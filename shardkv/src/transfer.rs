@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use flotilla_types::engine::Rows;
 use flotilla_types::limits::VALUE_BYTES_MAX;
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{ConfigNum, EngineError, Reader, ShardId};
 
 use crate::api::{Chunk, Last, ROUNDS_SEALED, Row, RowKind, TransferAnswer, TransferCursor, TransferPhase};
@@ -311,8 +311,8 @@ impl<'r> Cutter<'r> {
     }
 
     fn add(&mut self, kind: RowKind, key: Bytes, value: Option<Bytes>) {
-        if kind == RowKind::Session && planted::is(Bug::SessionsNotMoved)
-            || value.is_none() && planted::is(Bug::TombstonesNotMoved)
+        if kind == RowKind::Session && mutants::is(Bug::SessionsNotMoved)
+            || value.is_none() && mutants::is(Bug::TombstonesNotMoved)
         {
             return;
         }

@@ -6,7 +6,7 @@
 //! (at most one at any configuration) the session decides first, so that a retry hears the answer it missed whatever
 //! has happened to the key since.
 
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{EngineError, Txn};
 
 use crate::api::command::Write;
@@ -33,7 +33,7 @@ impl ShardKv {
         if let Some(refusal) = self.refusal(shard) {
             return Ok(refusal);
         }
-        if self.is_frozen() && !planted::is(Bug::FreezeAtEdgeOnly) {
+        if self.is_frozen() && !mutants::is(Bug::FreezeAtEdgeOnly) {
             return if is_read_only(&checked.op) {
                 let reply = self.begin(rows, shard).stage(&checked.op)?.0;
                 Ok(self.served(shard, reply))
@@ -60,10 +60,10 @@ impl ShardTxn<'_, '_> {
             Recall::New(before) => {
                 let (reply, staging) = self.stage(&write.op)?;
                 let Some(staging) = staging else { return Ok(reply) };
-                if planted::is(Bug::WrongGroupAfterApplying) && self.state.moving_at().is_some() {
+                if mutants::is(Bug::WrongGroupAfterApplying) && self.state.moving_at().is_some() {
                     return staging.commit(self).map(|()| Reply::refused(Code::WrongGroup, "planted"));
                 }
-                let too_early = planted::hash_order();
+                let too_early = mutants::hash_order();
                 if too_early {
                     self.remember(write.id, before.clone(), &reply)?;
                 }

@@ -15,7 +15,9 @@ use flotilla_shardkv::api::{
 };
 use flotilla_shardkv::{Action, Options, ShardKv};
 use flotilla_types::engine::Rows;
-use flotilla_types::{ConfigNum, Engine, EngineError, GroupId, Machine, Reader, ShardConfig, ShardId, Txn};
+use flotilla_types::{
+    ConfigNum, Engine, EngineError, GroupId, Reader, ShardConfig, ShardId, StateMachine, Txn,
+};
 use world::Replica;
 
 const NOW_MS: u64 = 1_000_000;

@@ -11,7 +11,7 @@ use flotilla_shardkv::api::{Code, Command, WriteId};
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_types::engine::{MemReader, Rows};
 use flotilla_types::{
-    Bytes, ConfigNum, Engine, EngineError, GroupId, Machine, MemEngine, Reader, ShardConfig, Txn,
+    Bytes, ConfigNum, Engine, EngineError, GroupId, MemEngine, Reader, ShardConfig, StateMachine, Txn,
 };
 
 /// A view that counts the rows it gives.

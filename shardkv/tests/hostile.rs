@@ -12,7 +12,7 @@ use flotilla_shardkv::api::op::{self, Op};
 use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
 use flotilla_shardkv::api::{Chunk, Code, Command, Last, Query, Row, TransferCursor, Watermark, WriteId};
 use flotilla_shardkv::{Options, ShardKv};
-use flotilla_types::{ConfigNum, GroupId, Machine, ShardConfig, ShardId, Wire};
+use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine, Wire};
 use proptest::prelude::*;
 use world::{Group, invariants};
 

@@ -18,7 +18,7 @@ use flotilla_shardkv::api::{
 use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
 use flotilla_shardkv::{Action, Options};
-use flotilla_types::{ConfigNum, GroupId, Machine, ShardConfig, ShardId};
+use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
 use goldenscript::Context;
 use world::{Group, Message, World, invariants, show};
 

@@ -7,7 +7,7 @@ use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::{Code, Reply, ShardPhase, TransferAnswer};
 use flotilla_shardkv::values::DataRow;
 use flotilla_shardkv::{Options, Outcome};
-use flotilla_types::{ConfigNum, GroupId, Machine, ShardConfig, ShardId};
+use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
 use world::{Group, World, copy, delete, put};
 
 const OLD: GroupId = GroupId(1);

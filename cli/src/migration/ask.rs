@@ -4,12 +4,12 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_proto::env::Environment;
+use flotilla_env::Environment;
+use flotilla_env::net::{GrpcService, Lane};
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{
     ChangeResponse, Elsewhere, GetResponse, ListResponse, PreflightResponse, Verdict,
 };
-use flotilla_proto::net::{GrpcService, Lane};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use tonic::{Response, Status};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
-use flotilla_backup::Orphans;
+use flotilla_objstore::Orphans;
 use flotilla_proto::migration_v1::ListRequest;
 use serde_json::json;
 

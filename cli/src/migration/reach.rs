@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use flotilla_backup::{BackupError, Location, Patience, Target};
+use flotilla_objstore::{BackupError, Location, Patience, Target};
 
 use crate::exit;
 

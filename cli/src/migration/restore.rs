@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_proto::net::Lane;
+use flotilla_env::net::Lane;
 use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
 use flotilla_proto::restore_v1::{Progress as Step, RunRequest};
 use serde_json::json;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use flotilla_backup::{Credentials, MigrationStore, ServerOptions};
+use flotilla_objstore::{Credentials, MigrationStore, ServerOptions};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 

@@ -1,8 +1,8 @@
 //! `flotilla migration verify`: whether a dump at a target is whole. Needs no cluster.
 
 use anyhow::Result;
-use flotilla_backup::{BackupError, Verified, VerifyEvents};
-use flotilla_cloud_migration::dump::MANIFEST_NAME;
+use flotilla_dump::MANIFEST_NAME;
+use flotilla_objstore::{BackupError, Verified, VerifyEvents};
 use serde_json::{Value, json};
 
 use super::reach::{self, ReachArgs};

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use flotilla_env::Environment;
 use flotilla_node::{Node, NodeError};
-use flotilla_proto::env::Environment;
 use serde_json::json;
 
 use crate::{exit, output, stop::Signals};

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use flotilla_client::{Client, ClientOptions};
+use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::NewGroup;
-use flotilla_proto::env::Environment;
 
 use super::log_tail::tail;
 use super::member::{Member, log_file};

@@ -94,7 +94,7 @@ impl Trip<'_> {
     }
 
     pub(super) fn end_round(&mut self, at_least: Duration) {
-        self.pause = self.backoff.next(&*self.shared.env.random, at_least).max(Duration::from_micros(1));
+        self.pause = at_least + self.backoff.next_delay(&*self.shared.env.random);
         self.rounds += 1;
         self.rotation = self.rotation.map(|rotation| rotation + 1);
         self.gid = None;

@@ -13,11 +13,12 @@ use std::time::Duration;
 use flotilla_types::ShardId;
 use tokio::time::Instant;
 
-use crate::backoff::Backoff;
+use crate::BACKOFF;
 use crate::error::ClientError;
 use crate::failure::{Failure, FailureKind};
 use crate::shared::Shared;
 use crate::verdict::Verdict;
+use flotilla_env::Backoff;
 
 /// What a call is about.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,7 +96,7 @@ impl<'a> Trip<'a> {
             shared,
             manner,
             started: Instant::now(),
-            backoff: Backoff::default(),
+            backoff: BACKOFF,
             rounds: 0,
             pause: Duration::ZERO,
             until_view: false,

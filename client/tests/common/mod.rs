@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientError, ClientOptions};
+use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, Directory, GroupRecord, NodeRecord, Replica, ShardConfig,
     shard_ctrler_service_server::ShardCtrlerServiceServer,
 };
-use flotilla_proto::env::Environment;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Hint, Reply};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;

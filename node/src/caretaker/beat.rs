@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{Beat, beat};
 use flotilla_raft_store::{Group, ReplicaId};
-use flotilla_types::Machine;
+use flotilla_types::StateMachine;
 use tokio::time::sleep_until;
 use tracing::debug;
 
@@ -48,7 +48,7 @@ fn beat_of(replicas: &Replicas) -> Beat {
     }
 }
 
-fn of_group<M: Machine>(id: ReplicaId, group: &Group<M>) -> beat::Group {
+fn of_group<M: StateMachine>(id: ReplicaId, group: &Group<M>) -> beat::Group {
     let leads = group.is_leader();
     let (heard, voters) = (group.heard(group.patience()), group.members().voters);
     let lags = group.lag().into_iter();

@@ -14,14 +14,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use flotilla_backup::{LocalFile, LocalFiles};
 use flotilla_cloud_migration::record::Record;
+use flotilla_objstore::{LocalFile, LocalFiles};
 use flotilla_raft_store::{Disk, File, Files, OpenMode, Pin, blocking};
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
 use parking_lot::Mutex;
 
-use super::pace::Pace;
+use flotilla_env::RateLimiter;
 
 /// A node's part in migrations; cheap to clone.
 #[derive(Clone)]
@@ -34,7 +34,7 @@ struct Inner {
     /// Held while a folder is made: whoever finds it there relies on it. Inside, the migrations that get none any more.
     making: Mutex<BTreeSet<u64>>,
     /// The rate of the newest migration that was dumped.
-    pace: Mutex<(u64, Pace)>,
+    pace: Mutex<(u64, RateLimiter)>,
 }
 
 /// The end of the name of a file that is being written.
@@ -44,7 +44,7 @@ impl Carrier {
     /// The part of the node whose data is in `dir` of this disk. Removes what a crash left unfinished.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Self> {
         let dir = dir.join("migration");
-        let pace = Mutex::new((0, Pace::new(0)));
+        let pace = Mutex::new((0, RateLimiter::new(0)));
         let (pins, making) = (Mutex::default(), Mutex::default());
         let carrier = Self(Arc::new(Inner { disk, dir, pins, making, pace }));
         for id in carrier.local()? {
@@ -151,11 +151,11 @@ impl Carrier {
     }
 
     /// The rate at which this node dumps, all its groups together.
-    pub(super) fn pace(&self, record: &Record) -> Pace {
+    pub(super) fn pace(&self, record: &Record) -> RateLimiter {
         let mut held = self.0.pace.lock();
         if held.0 != record.id {
             let rate = record.options.as_ref().map_or(0, |options| options.dump_bytes_per_second);
-            *held = (record.id, Pace::new(rate));
+            *held = (record.id, RateLimiter::new(rate));
         }
         held.1.clone()
     }

@@ -5,17 +5,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_backup::in_turn;
 use flotilla_cloud_migration::command::Planned;
-use flotilla_cloud_migration::dump::{RowKind, RowRef};
 use flotilla_cloud_migration::file::{Dumped, File};
 use flotilla_cloud_migration::limits::FILES_MAX;
 use flotilla_cloud_migration::record::{Freeze, Record};
+use flotilla_dump::{RowKind, RowRef};
+use flotilla_objstore::in_turn;
 use flotilla_raft_store::{Group, Pin, Role};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::RowKind as KvRowKind;
 use flotilla_shardkv::export::{ExportRow, Exported};
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{EngineError, GroupId};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Instant, sleep};
@@ -213,7 +213,7 @@ impl Dumper<'_> {
         if let Some(dumped) = done {
             return Ok(dumped.clone());
         }
-        let pin = match self.replicas.shards(gid).filter(|_| planted::is(Bug::DumpReadsLate)) {
+        let pin = match self.replicas.shards(gid).filter(|_| mutants::is(Bug::DumpReadsLate)) {
             Some(group) => Arc::new(group.pin().map_err(|_| DumpTrouble::Stopped)?),
             None => self.pin(record, gid).await?,
         };

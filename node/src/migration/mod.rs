@@ -17,7 +17,6 @@ pub mod freeze;
 pub mod jobs;
 pub mod metrics;
 pub mod owner;
-pub mod pace;
 pub mod preflight;
 pub mod reporter;
 pub mod rest;

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use flotilla_cloud_migration::{Command, File, Part, Record};
+use flotilla_env::net::{GrpcService, Lane};
 use flotilla_proto::identity::stamp;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{
     CancelRequest, ChangeResponse, Elsewhere, FilesRequest, FilesResponse, GetRequest, GetResponse,
     PartsRequest, PartsResponse, PreflightResponse, ProposeRequest, StartRequest, Verdict,
 };
-use flotilla_proto::net::{GrpcService, Lane};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{ClusterId, Wire};
 use tokio::time::timeout;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use flotilla_backup::{
+use flotilla_cloud_migration::command::{FileDone, Kind, PartsDone, UploadCreated};
+use flotilla_cloud_migration::{Command, File, Part, Record, limits};
+use flotilla_dump::Digest;
+use flotilla_env::failpoints::{mark, site};
+use flotilla_objstore::{
     BackupError, Class, Limits, Resume, Started, Target, UploadEvents, UploadJob, Uploader,
 };
-use flotilla_cloud_migration::command::{FileDone, Kind, PartsDone, UploadCreated};
-use flotilla_cloud_migration::dump::Digest;
-use flotilla_cloud_migration::{Command, File, Part, Record, limits};
-use flotilla_proto::faults::{mark, site};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;

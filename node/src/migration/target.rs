@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use flotilla_backup::{BackupError, Location, Patience, Retries, Target};
 use flotilla_cloud_migration::{Failure, Record, State};
+use flotilla_objstore::{BackupError, Location, Patience, Retries, Target};
 
 use crate::replicas::Replicas;
 

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_backup::BackupError;
 use flotilla_cloud_migration::command::{CompensationDone, FileDumped, FilesPlanned, GroupFailed, Kind};
 use flotilla_cloud_migration::{
     Command, Failure, File, FreezeUntil, Record, Stage, State, Undo, limits, work,
 };
+use flotilla_objstore::BackupError;
 use flotilla_proto::migration_v1::Verdict;
 use flotilla_types::GroupId;
 use futures::future::BoxFuture;

@@ -3,12 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
-use flotilla_backup::in_turn;
-use flotilla_cloud_migration::dump::{
-    Codec, DumpError, DumpWriter, FORMAT, FileHeader, Position, ShardFacts,
-};
 use flotilla_cloud_migration::file::{Dumped, File};
 use flotilla_cloud_migration::record::Record;
+use flotilla_dump::{Codec, DumpError, DumpWriter, FORMAT, FileHeader, Position, ShardFacts};
+use flotilla_objstore::in_turn;
 use flotilla_raft_store::{File as DiskFile, OpenMode, Pin};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::export::Exported;
@@ -18,10 +16,10 @@ use tokio_util::sync::CancellationToken;
 use super::carrier::Carrier;
 use super::dumper::{DumpTrouble, blocking, borrowed};
 use super::metrics::Meters;
-use super::pace::Pace;
+use flotilla_env::RateLimiter;
 
 /// How many bytes of rows are written between two looks at the cancellation and at the rate.
-const STEP_BYTES: u64 = 4 << 20;
+const STEP_BYTES: usize = 4 << 20;
 
 /// A file being written: between two steps nothing is held but the writer and where it is.
 pub(super) struct Writing {
@@ -59,7 +57,7 @@ impl Writing {
     /// Writes all of it. Answers when it is on the disk, under the name of what is unfinished.
     pub async fn run(
         mut self,
-        pace: &Pace,
+        pace: &RateLimiter,
         meters: &Meters,
         stop: &CancellationToken,
     ) -> Result<Dumped, DumpTrouble> {
@@ -68,7 +66,7 @@ impl Writing {
             if stop.is_cancelled() {
                 return Err(DumpTrouble::Stopped);
             }
-            let most = pace.step_bytes(STEP_BYTES);
+            let most = pace.chunk_bytes(STEP_BYTES) as u64;
             let step = blocking(move || in_turn(|| self.step(most))).await;
             match step.map_err(|error| DumpTrouble::failed(gid, &error))? {
                 Step::End(file, dumped, bytes) => {
@@ -76,13 +74,13 @@ impl Writing {
                     let synced = blocking(move || file.sync()).await;
                     synced.map_err(|error| DumpTrouble::failed(gid, &StepError::from(error)))?;
                     meters.dumped(bytes);
-                    pace.take(bytes).await;
+                    pace.acquire(bytes).await;
                     return Ok(dumped);
                 }
                 Step::More(writing, bytes) => {
                     self = *writing;
                     meters.dumped(bytes);
-                    pace.take(bytes).await;
+                    pace.acquire(bytes).await;
                 }
             }
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_proto::env::Spawner;
+use flotilla_env::Spawner;
 use flotilla_proto::kv_v1::{GetShardsDataRequest, GetShardsDataResponse};
 use flotilla_types::ShardId;
 use parking_lot::Mutex;

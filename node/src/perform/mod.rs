@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::{Restoring, restoring};
+use flotilla_env::Environment;
+use flotilla_env::failpoints::{mark, site};
 use flotilla_proto::ctrl_v1::{Code as CtrlCode, Directory, Report, ShardConfig};
-use flotilla_proto::env::Environment;
-use flotilla_proto::faults::{mark, site};
 use flotilla_proto::kv_v1::{Chunk, TransferAnswer, TransferCursor, TransferPhase};
 use flotilla_raft_store::{Group, ReplicaId};
 use flotilla_shardkv::{Action, Outcome, ShardKv};

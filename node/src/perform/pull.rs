@@ -1,13 +1,13 @@
 //! The new owner's side of a move: asks the old one for the pieces of a shard, and tells it to delete the shard in the end.
 
+use flotilla_env::failpoints::site;
 use flotilla_proto::ctrl_v1::ShardConfig;
-use flotilla_proto::faults::site;
 use flotilla_proto::kv_v1::{
     Chunk, Code, DeleteShardsDataRequest, GetShardsDataRequest, GetShardsDataResponse, ShardPhase,
     TransferAnswer, TransferCursor, TransferPhase,
 };
 use flotilla_shardkv::Outcome;
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 use tokio::time::Instant;
 
@@ -98,7 +98,7 @@ impl Inner {
             self.pieces.came(shard, chunk, self.seal_when_bytes);
             // A replica of an earlier build would stop at it.
             chunk.may_rest = false;
-            if chunk.last.is_some() && planted::is(Bug::DeleteBeforeInstall) {
+            if chunk.last.is_some() && mutants::is(Bug::DeleteBeforeInstall) {
                 drop(self.delete_at_source(shard, config, from).await);
             }
         }

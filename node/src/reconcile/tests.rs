@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_proto::env::Environment;
+use flotilla_env::Environment;
 use flotilla_raft_store::{Group, GroupOptions, Peer, ReplicaId, Role, Store, StoreOptions};
 use flotilla_types::engine::Reader;
 use flotilla_types::{
-    ClusterId, ConfigNum, EngineError, GroupId, Machine, MemberId, NodeId, Txn, Wire, WireError,
+    ClusterId, ConfigNum, EngineError, GroupId, MemberId, NodeId, StateMachine, Txn, Wire, WireError,
 };
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -43,7 +43,7 @@ impl Wire for Command {
     }
 }
 
-impl Machine for Counter {
+impl StateMachine for Counter {
     type Options = ();
     type Command = Command;
     type Response = Command;

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flotilla_raft_store::{Group, Leader, MemberError};
-use flotilla_types::{GroupId, Machine};
+use flotilla_types::{GroupId, StateMachine};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -81,7 +81,7 @@ impl Replicas {
     }
 }
 
-async fn leave<M: Machine>(group: &Group<M>) -> Result<bool, MemberError> {
+async fn leave<M: StateMachine>(group: &Group<M>) -> Result<bool, MemberError> {
     // `hand_over` also says true if there is nobody to ask.
     let done = group.hand_over().await.map(|done| done && !group.is_leader());
     if done == Ok(true) {

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
-use flotilla_proto::env::Environment;
 use flotilla_raft_store::{Group, GroupOptions, Leader, Peer, RaftServer, ReplicaId, Store, StoreError};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::ShardKv;
-use flotilla_types::{ConfigNum, GroupId, Machine, MemberId, NodeId};
+use flotilla_types::{ConfigNum, GroupId, MemberId, NodeId, StateMachine};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -360,7 +360,7 @@ impl Replicas {
         Ok(())
     }
 
-    async fn start<M: Machine>(
+    async fn start<M: StateMachine>(
         &self,
         replica: ReplicaId,
         machine: M::Options,
@@ -373,7 +373,7 @@ impl Replicas {
         Ok(group)
     }
 
-    fn duties<M: Machine>(
+    fn duties<M: StateMachine>(
         &self,
         replica: ReplicaId,
         group: &Group<M>,
@@ -418,7 +418,7 @@ impl Replicas {
     }
 }
 
-async fn initialise<M: Machine>(group: &Group<M>, members: BTreeMap<MemberId, Peer>) {
+async fn initialise<M: StateMachine>(group: &Group<M>, members: BTreeMap<MemberId, Peer>) {
     if let Err(error) = group.initialize(members).await {
         warn!(replica = %group.id(), %error, "group not initialised");
     }

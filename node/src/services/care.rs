@@ -12,7 +12,7 @@ use flotilla_raft_store::{Group, MemberError};
 use flotilla_shardctrler::api::{Answer, Cause, ConfigAnswer, Query, settings};
 use flotilla_shardctrler::placement::{self, Health};
 use flotilla_shardctrler::{ShardCtrler, rebalance};
-use flotilla_types::{ConfigNum, GroupId, Machine, MemberId, ShardId};
+use flotilla_types::{ConfigNum, GroupId, MemberId, ShardId, StateMachine};
 use tokio::time::{Instant, sleep};
 
 use crate::caretaker::transfer::{self, NotDone};
@@ -318,7 +318,7 @@ pub async fn hand_over(replicas: &Replicas, request: &HandOverRequest) -> HandOv
     }
 }
 
-async fn hand<M: Machine>(group: &Group<M>, member: u64) -> HandOverResponse {
+async fn hand<M: StateMachine>(group: &Group<M>, member: u64) -> HandOverResponse {
     let leads =
         |leader: Option<flotilla_raft_store::Leader>| elsewhere(leader.map(|(_, peer)| peer.node.get()));
     if !group.is_leader() {

@@ -5,8 +5,8 @@ pub mod together;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_proto::env::Environment;
-use flotilla_proto::faults::mark;
+use flotilla_env::Environment;
+use flotilla_env::failpoints::mark;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{
     Code, Command as KvCommand, CommandRequest, Consistency, Op, Reply, ScanPage, ShardPhase, command,
@@ -14,7 +14,7 @@ use flotilla_proto::kv_v1::{
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Answer, Query};
-use flotilla_types::{GroupId, ShardId, Wire, planted, shard_of_key};
+use flotilla_types::{GroupId, ShardId, Wire, mutants, shard_of_key};
 use tokio::time::{Instant, timeout_at};
 
 use super::waiting::{Seen, WaitingRoom};
@@ -213,7 +213,7 @@ impl Commands {
         let write = command::Write { shard: shard.get(), id: request.id, op: request.op.clone(), now_ms };
         let gid = group.id().gid;
         let edge = self.edge_key(request);
-        if let Some(reply) = planted::recall(edge).and_then(|reply| Reply::decode_from(reply.into()).ok()) {
+        if let Some(reply) = mutants::recall(edge).and_then(|reply| Reply::decode_from(reply.into()).ok()) {
             return reply;
         }
         if let Some(refusal) = frozen_out(group, &write) {
@@ -224,7 +224,7 @@ impl Commands {
             Ok(response) => {
                 let reply = response.reply.unwrap_or_default();
                 self.note_memory(before, &reply);
-                planted::remember(edge, || reply.to_bytes().to_vec());
+                mutants::remember(edge, || reply.to_bytes().to_vec());
                 reply
             }
             Err(error) => propose_refusal(gid, error),
@@ -246,7 +246,7 @@ impl Commands {
         }
     }
 
-    fn edge_key(&self, request: &CommandRequest) -> planted::EdgeKey {
+    fn edge_key(&self, request: &CommandRequest) -> mutants::EdgeKey {
         let id = request.id.unwrap_or_default();
         [self.replicas.node().options.node.get(), id.client, id.lane.into(), id.seq]
     }

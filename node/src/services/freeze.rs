@@ -1,6 +1,6 @@
 //! `FreezeService`: makes a group read-only for the owner of a cloud migration, and lets it go again.
 
-use flotilla_proto::faults::mark;
+use flotilla_env::failpoints::mark;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_server::FreezeService;
 use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse};

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use flotilla_cloud_migration::dump::Sums;
+use flotilla_dump::Sums;
 use flotilla_proto::kv_v1::{Code, Command, Reply, command};
 use flotilla_proto::restore_v1::restore_service_server::RestoreService;
 use flotilla_proto::restore_v1::step_request::Step;

@@ -6,7 +6,7 @@ use flotilla_proto::kv_v1::{
 };
 use flotilla_raft_store::{Group, ReplicaId, Role};
 use flotilla_shardkv::api::{Answer, Query};
-use flotilla_types::{ConfigNum, GroupId, Machine, ShardId};
+use flotilla_types::{ConfigNum, GroupId, ShardId, StateMachine};
 use tonic::Status;
 
 use crate::hosted::Hosted;
@@ -101,7 +101,7 @@ fn moves(node: &Local, id: ReplicaId, leads: bool, group: Option<&GroupStatus>) 
     moves
 }
 
-fn raft<M: Machine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatus {
+fn raft<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatus {
     let raft = group.status();
     let member = |voter: bool| {
         move |(member, peer): (&flotilla_types::MemberId, &flotilla_raft_store::Peer)| MemberStatus {

@@ -1,6 +1,6 @@
 //! What the new owner of a shard asks the old one: the next piece of its rows, and to delete them in the end.
 
-use flotilla_proto::faults::mark;
+use flotilla_env::failpoints::mark;
 use flotilla_proto::kv_v1::{
     Code, Command, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest,
     GetShardsDataResponse, Reply, TransferAnswer, TransferPhase, command,

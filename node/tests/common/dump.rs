@@ -5,9 +5,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use flotilla_cloud_migration::command::Planned;
-use flotilla_cloud_migration::dump::{DumpReader, RowKind};
 use flotilla_cloud_migration::file::{Dumped, File};
 use flotilla_cloud_migration::record::Record;
+use flotilla_dump::{DumpReader, RowKind};
 use flotilla_node::migration::dumper::Dumper;
 use flotilla_types::GroupId;
 use tokio_util::sync::CancellationToken;

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_cloud_migration::record::{Ack, Freeze, Group as RecordGroup, Record};
+use flotilla_env::Environment;
 use flotilla_node::migration::carrier::Carrier;
 use flotilla_node::migration::freeze::{self, FreezeSpec};
 use flotilla_node::peers::Peers;
 use flotilla_node::services::commands::Commands;
 use flotilla_node::{Node, NodeOptions, Settings};
-use flotilla_proto::env::Environment;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Get, Op, Put, Reply, WriteId, op};
 use flotilla_raft_store::{Disk, Group, RocksDisk, RocksOptions};
 use flotilla_shardctrler::api::command::{Command, Join, Kind, NewGroup};

@@ -4,9 +4,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_proto::faults::mark;
+use flotilla_env::failpoints::mark;
 use flotilla_proto::raft_v1 as pb;
-use flotilla_types::{EngineError, Machine, Txn, Wire};
+use flotilla_types::{EngineError, StateMachine, Txn, Wire};
 use openraft::storage::{ApplyResponder, EntryResponder};
 use prost::Message;
 
@@ -76,7 +76,7 @@ fn has_long_command(batch: &Bytes) -> bool {
 
 type Answers = Vec<(ApplyResponder<C>, Responses)>;
 
-impl<M: Machine> Replica<M> {
+impl<M: StateMachine> Replica<M> {
     /// Applies a round and answers it. On an error nothing of the round is visible, and the replica must stop.
     pub fn apply(&self, round: Round) -> Result<(), EngineError> {
         // A panic inside openraft's task would leave a node that calls itself leader and fails every write.
@@ -162,7 +162,7 @@ fn check_order(applied: &Applied, index: u64) -> Result<(), EngineError> {
     }
 }
 
-fn apply_commands<M: Machine>(
+fn apply_commands<M: StateMachine>(
     machine: &mut M,
     txn: &mut Txn<'_>,
     batch: Bytes,

@@ -34,7 +34,7 @@ pub trait DataEngine: Engine {
         self.snapshot()
     }
 
-    /// Says whether rows come in bulk and no client can read them yet ([`flotilla_types::Machine::is_loading`]).
+    /// Says whether rows come in bulk and no client can read them yet ([`flotilla_types::StateMachine::is_loading`]).
     fn set_loading(&self, _loading: bool) {}
 
     /// Lets rows vanish from ranges that are garbage by what was written so far, where that is cheaper than deleting them. Nobody who sees

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use flotilla_types::{EngineError, Machine, Reader};
+use flotilla_types::{EngineError, Reader, StateMachine};
 
 use super::dir::Db;
 use super::view::{Applied, MachineRows, Replica};
@@ -16,20 +16,20 @@ use crate::group::Group;
 use crate::ids::ReplicaId;
 
 /// One moment of one replica. Its files go with it.
-pub struct Pin<M: Machine> {
+pub struct Pin<M: StateMachine> {
     replica: ReplicaId,
     machine: Arc<M>,
     db: Db,
     applied: Applied,
 }
 
-impl<M: Machine> std::fmt::Debug for Pin<M> {
+impl<M: StateMachine> std::fmt::Debug for Pin<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Pin").field("replica", &self.replica).field("index", &self.index()).finish()
     }
 }
 
-impl<M: Machine> Pin<M> {
+impl<M: StateMachine> Pin<M> {
     /// Of which replica.
     pub fn replica(&self) -> ReplicaId {
         self.replica
@@ -52,7 +52,7 @@ impl<M: Machine> Pin<M> {
     }
 }
 
-impl<M: Machine> Group<M> {
+impl<M: StateMachine> Group<M> {
     /// Pins some moment between the call and its return, while applies go on.
     pub fn pin(&self) -> Result<Pin<M>, StoreError> {
         let replica = &self.inner.replica;
@@ -61,7 +61,7 @@ impl<M: Machine> Group<M> {
     }
 }
 
-impl<M: Machine> Replica<M> {
+impl<M: StateMachine> Replica<M> {
     fn pin(&self) -> Result<Pin<M>, EngineError> {
         let live = self.view.read().db.clone();
         let path = self.dir.temporary();

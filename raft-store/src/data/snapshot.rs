@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_proto::faults::mark;
+use flotilla_env::failpoints::mark;
 use flotilla_proto::raft_v1 as pb;
-use flotilla_types::planted::{self, Bug};
-use flotilla_types::{EngineError, Machine};
+use flotilla_types::mutants::{self, Bug};
+use flotilla_types::{EngineError, StateMachine};
 use tokio_util::sync::CancellationToken;
 
 use super::dir::{DirGuard, ReplicaDir, TEMPORARY, copy_database, remove};
@@ -104,7 +104,7 @@ fn read_meta(files: &dyn Files, path: &Path) -> io::Result<SnapshotMeta> {
     convert::snapshot_meta_from(meta).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-impl<M: Machine> Replica<M> {
+impl<M: StateMachine> Replica<M> {
     /// Builds a snapshot of some moment between the call and its return, while applies go on.
     pub fn build_snapshot(&self) -> io::Result<SnapshotHandle> {
         let freed = *self.freed.borrow();
@@ -153,7 +153,7 @@ impl<M: Machine> Replica<M> {
             other => {
                 // The same snapshot built twice has one directory: it must not go with its older handle.
                 other
-                    .filter(|other| other.path() != snapshot.path() && !planted::is(Bug::OldSnapshotsStay))
+                    .filter(|other| other.path() != snapshot.path() && !mutants::is(Bug::OldSnapshotsStay))
                     .iter()
                     .for_each(|other| other.guard.doom());
                 let older = current.replace(snapshot.clone());
@@ -170,9 +170,9 @@ impl<M: Machine> Replica<M> {
     pub fn install_snapshot(&self, meta: &SnapshotMeta, data: &StoredSnapshot) -> io::Result<()> {
         let snapshot = self.own_snapshot(meta, data)?;
         let db = self.dir.adopt(snapshot.path()).map_err(io::Error::other)?;
-        planted::forget_sessions(&*db.engine);
+        mutants::forget_sessions(&*db.engine);
         let mut view = Self::load(&self.options, db).map_err(crate::error::engine_io)?;
-        if planted::is(Bug::StaleAfterSnapshot) {
+        if mutants::is(Bug::StaleAfterSnapshot) {
             view.machine = self.machine();
         }
         let found =

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use flotilla_types::Machine;
+use flotilla_types::StateMachine;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{RaftSnapshotBuilder, Snapshot};
@@ -19,12 +19,12 @@ use crate::raft_types::{C, LogId, SnapshotMeta, StoredMembership};
 type RaftSnapshot = openraft::alias::SnapshotOf<C, SnapshotHandle>;
 
 /// A replica's applied state, as openraft drives it.
-pub(crate) struct StateMachine<M: Machine> {
+pub(crate) struct RaftStateMachineImpl<M: StateMachine> {
     pub replica: Arc<Replica<M>>,
     pub log: Arc<ReplicaLog>,
 }
 
-impl<M: Machine> RaftStateMachine<C> for StateMachine<M> {
+impl<M: StateMachine> RaftStateMachine<C> for RaftStateMachineImpl<M> {
     type SnapshotData = SnapshotHandle;
     type SnapshotBuilder = Builder<M>;
 
@@ -75,9 +75,9 @@ impl<M: Machine> RaftStateMachine<C> for StateMachine<M> {
 }
 
 /// Builds one snapshot, in a task of its own.
-pub(crate) struct Builder<M: Machine>(Arc<Replica<M>>);
+pub(crate) struct Builder<M: StateMachine>(Arc<Replica<M>>);
 
-impl<M: Machine> RaftSnapshotBuilder<C> for Builder<M> {
+impl<M: StateMachine> RaftSnapshotBuilder<C> for Builder<M> {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::{EngineError, Machine, WriteBatch};
+use flotilla_types::{EngineError, StateMachine, WriteBatch};
 
 use super::view::{Replica, machine_keys};
 use crate::blocking::blocking;
@@ -20,7 +20,7 @@ use crate::blocking::blocking;
 const TURN: Duration = Duration::from_secs(1);
 
 /// Sweeps now and whenever the machine says that there may be garbage; `turn` counts from 0.
-pub(crate) async fn sweep_forever<M: Machine>(replica: Arc<Replica<M>>, turn: u32, large_bytes: u64) {
+pub(crate) async fn sweep_forever<M: StateMachine>(replica: Arc<Replica<M>>, turn: u32, large_bytes: u64) {
     let mut garbage = replica.garbage.subscribe();
     loop {
         garbage.mark_unchanged();
@@ -41,7 +41,7 @@ pub(crate) async fn sweep_forever<M: Machine>(replica: Arc<Replica<M>>, turn: u3
     }
 }
 
-fn sweep<M: Machine>(replica: &Replica<M>) -> Result<(), EngineError> {
+fn sweep<M: StateMachine>(replica: &Replica<M>) -> Result<(), EngineError> {
     let (db, mut ranges) = replica.garbage()?;
     for (start, end) in &mut ranges {
         let own = machine_keys(start, end);

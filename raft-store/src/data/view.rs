@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use flotilla_proto::faults::Faults;
+use flotilla_env::failpoints::Faults;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::engine::{Reader, Rows};
-use flotilla_types::{EngineError, Machine, WriteBatch};
+use flotilla_types::{EngineError, StateMachine, WriteBatch};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
@@ -119,7 +119,7 @@ impl Failure {
 }
 
 /// A replica's applied state, shared by apply, readers, snapshots and housekeeping.
-pub(crate) struct Replica<M: Machine> {
+pub(crate) struct Replica<M: StateMachine> {
     pub id: ReplicaId,
     pub options: M::Options,
     pub dir: ReplicaDir,
@@ -128,7 +128,7 @@ pub(crate) struct Replica<M: Machine> {
     pub snapshot: Mutex<Option<Arc<StoredSnapshot>>>,
     /// The index after the last applied entry.
     pub applied_next: watch::Sender<u64>,
-    /// [`Machine::garbage_mark`] with the number of the database, so that an install wakes the sweeper too.
+    /// [`StateMachine::garbage_mark`] with the number of the database, so that an install wakes the sweeper too.
     pub garbage: watch::Sender<(u64, u64)>,
     /// How often the database has given back space since the last snapshot was begun, which may still hold the files.
     pub freed: watch::Sender<u64>,
@@ -141,7 +141,7 @@ pub(crate) struct Replica<M: Machine> {
     closed: AtomicBool,
 }
 
-impl<M: Machine> Replica<M> {
+impl<M: StateMachine> Replica<M> {
     /// Opens the machine over the rows of `db`.
     pub fn load(options: &M::Options, db: Db) -> Result<View<M>, EngineError> {
         let (machine, applied) = {

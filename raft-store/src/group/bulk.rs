@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_types::{Machine, Wire};
+use flotilla_types::{StateMachine, Wire};
 
 use super::{Group, read};
 use crate::background::BACKGROUND;
@@ -11,8 +11,8 @@ use crate::blocking::{aside, blocking};
 use crate::error::{ProposeError, ReadError, describe};
 use crate::net::ahead;
 
-impl<M: Machine> Group<M> {
-    /// As [`Group::propose`], for a command that may bring many rows ([`Machine::part`]): then they travel as a table.
+impl<M: StateMachine> Group<M> {
+    /// As [`Group::propose`], for a command that may bring many rows ([`StateMachine::part`]): then they travel as a table.
     pub async fn propose_rows(&self, command: M::Command) -> Result<M::Response, ProposeError> {
         let disk = self.inner.replica.dir.disk();
         let parted =
@@ -24,7 +24,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// The same, but slower, so that no other proposal waits for the table: it is made when a processor is free, and one voter after the
-    /// other writes it before it is proposed. For a heavy command the rows that it needs are read first ([`Machine::prefetch`]). What is
+    /// other writes it before it is proposed. For a heavy command the rows that it needs are read first ([`StateMachine::prefetch`]). What is
     /// proposed meanwhile is applied earlier.
     pub async fn propose_rows_gently(&self, command: M::Command) -> Result<M::Response, ProposeError> {
         let command = Arc::new(command);

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::faults::site;
-use flotilla_types::planted::{self, Bug};
-use flotilla_types::{Machine, MemberId};
+use flotilla_env::failpoints::site;
+use flotilla_types::mutants::{self, Bug};
+use flotilla_types::{MemberId, StateMachine};
 use futures::future::OptionFuture;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -21,7 +21,7 @@ use super::options::GroupLimits;
 use super::progress::Progress;
 use super::retention::{self, Behind, Retention, Sizes};
 use crate::blocking::blocking;
-use crate::data::state_machine::StateMachine;
+use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::view::Replica;
 use crate::log::replica::{Bounds, ReplicaLog, next};
 use crate::net::link::Links;
@@ -50,8 +50,8 @@ pub(crate) enum Purge {
     Stopped,
 }
 
-pub(crate) struct Keeper<M: Machine> {
-    pub raft: Raft<C, StateMachine<M>>,
+pub(crate) struct Keeper<M: StateMachine> {
+    pub raft: Raft<C, RaftStateMachineImpl<M>>,
     pub log: Arc<ReplicaLog>,
     pub replica: Arc<Replica<M>>,
     pub limits: GroupLimits,
@@ -63,7 +63,7 @@ pub(super) fn phase_of(member: MemberId) -> u32 {
     (member.get() % u64::from(PHASES)) as u32
 }
 
-impl<M: Machine> Keeper<M> {
+impl<M: StateMachine> Keeper<M> {
     /// Looks whenever the replica has applied more, or its database has `freed` space.
     ///
     /// All members append the same, and if all built their snapshots at once no majority would be quick meanwhile: so the first one comes
@@ -127,7 +127,7 @@ impl<M: Machine> Keeper<M> {
         let entries = applied.saturating_sub(self.snapshot_next());
         // The data was ahead of a log that failed, and that log begins anew behind the last snapshot: no member could go on from there.
         let gap = next(&self.log.bounds().purged) > self.snapshot_next();
-        (entries > 0 && gap && !planted::is(Bug::PurgeBeforeSnapshot))
+        (entries > 0 && gap && !mutants::is(Bug::PurgeBeforeSnapshot))
             || entries >= sooner(self.limits.snapshot_entries).max(1)
             || (entries > 0 && self.log.appended_bytes() >= sooner(self.limits.snapshot_log_bytes))
             || (entries >= EARLY_ENTRIES && self.links.faults.fires(site::EARLY_SNAPSHOT))
@@ -155,7 +155,7 @@ impl<M: Machine> Keeper<M> {
     }
 
     pub async fn purge(&self) -> Purge {
-        if planted::is(Bug::PurgeBeforeSnapshot)
+        if mutants::is(Bug::PurgeBeforeSnapshot)
             && let Some(applied) = self.raft.metrics().borrow_watched().last_applied
         {
             self.log.purge(applied);
@@ -222,7 +222,7 @@ impl<M: Machine> Keeper<M> {
 mod tests {
     use std::time::Duration;
 
-    use flotilla_proto::env::Environment;
+    use flotilla_env::Environment;
     use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId};
 
     use crate::data::dir::TEMPORARY;

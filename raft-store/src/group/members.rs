@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_proto::faults::mark;
-use flotilla_types::{Machine, MemberId};
+use flotilla_env::failpoints::mark;
+use flotilla_types::{MemberId, StateMachine};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
 use openraft::{ChangeMembers, Instant, Raft, RaftMetrics};
@@ -13,7 +13,7 @@ use super::amnesia::Standing;
 use super::progress::Role;
 use super::propose::leader;
 use super::{Group, amnesia};
-use crate::data::state_machine::StateMachine;
+use crate::data::state_machine::RaftStateMachineImpl;
 use crate::error::MemberError;
 use crate::ids::Peer;
 use crate::log::replica::{ReplicaLog, next};
@@ -50,7 +50,7 @@ impl Members {
     }
 }
 
-impl<M: Machine> Group<M> {
+impl<M: StateMachine> Group<M> {
     /// Who belongs to the group, as far as this replica knows. The newest members known count, committed or not.
     pub fn members(&self) -> Members {
         let metrics = self.raft().metrics();
@@ -213,8 +213,8 @@ impl<M: Machine> Group<M> {
 
 /// Why a member could not take over now. What it acknowledged once does not say what it has: it may be another process by now, on
 /// an old copy of its disk.
-pub(super) async fn obstacle<M: Machine>(
-    raft: &Raft<C, StateMachine<M>>,
+pub(super) async fn obstacle<M: StateMachine>(
+    raft: &Raft<C, RaftStateMachineImpl<M>>,
     log: &ReplicaLog,
     links: &Links,
     member: MemberId,

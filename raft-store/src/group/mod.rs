@@ -17,16 +17,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::env::{Clock, Spawner};
-use flotilla_proto::faults::Faults;
-use flotilla_types::Machine;
+use flotilla_env::failpoints::Faults;
+use flotilla_env::{Clock, Spawner};
+use flotilla_types::StateMachine;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant, Raft};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::blocking::blocking;
-use crate::data::state_machine::StateMachine;
+use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::view::Replica;
 use crate::error::{Leader, ProposeError, ReadError, StoreError, describe};
 use crate::ids::{Peer, ReplicaId};
@@ -64,24 +64,24 @@ use read::Reads;
 const SUCCESSION: Duration = Duration::from_millis(50);
 
 /// A handle to one replica of a group. Cheap to clone.
-pub struct Group<M: Machine> {
+pub struct Group<M: StateMachine> {
     pub(crate) inner: Arc<Inner<M>>,
 }
 
-impl<M: Machine> Clone for Group<M> {
+impl<M: StateMachine> Clone for Group<M> {
     fn clone(&self) -> Self {
         Self { inner: self.inner.clone() }
     }
 }
 
-impl<M: Machine> std::fmt::Debug for Group<M> {
+impl<M: StateMachine> std::fmt::Debug for Group<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Group").field("replica", &self.id()).finish_non_exhaustive()
     }
 }
 
-pub(crate) struct Inner<M: Machine> {
-    pub raft: Raft<C, StateMachine<M>>,
+pub(crate) struct Inner<M: StateMachine> {
+    pub raft: Raft<C, RaftStateMachineImpl<M>>,
     pub replica: Arc<Replica<M>>,
     pub log: Arc<ReplicaLog>,
     pub timings: RaftTimings,
@@ -117,7 +117,7 @@ pub struct ReplicaStatus {
     pub data_bytes: u64,
 }
 
-impl<M: Machine> Group<M> {
+impl<M: StateMachine> Group<M> {
     /// Which replica this is.
     pub fn id(&self) -> ReplicaId {
         self.inner.replica.id
@@ -378,7 +378,7 @@ impl<M: Machine> Group<M> {
         self.inner.stopped.borrow().clone().unwrap_or_else(|| "it does not answer".to_owned())
     }
 
-    pub(crate) fn raft(&self) -> &Raft<C, StateMachine<M>> {
+    pub(crate) fn raft(&self) -> &Raft<C, RaftStateMachineImpl<M>> {
         &self.inner.raft
     }
 

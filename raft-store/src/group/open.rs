@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::env::{Environment, Spawner};
-use flotilla_proto::faults::Faults;
-use flotilla_types::Machine;
+use flotilla_env::failpoints::Faults;
+use flotilla_env::{Environment, Spawner};
+use flotilla_types::StateMachine;
 use openraft::Raft;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -19,7 +19,7 @@ use super::{Group, Inner, amnesia, heartbeat, rot, ticks, vacancy};
 use crate::blocking::blocking;
 use crate::data::apply::TOO_OLD;
 use crate::data::dir::ReplicaDir;
-use crate::data::state_machine::StateMachine;
+use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::sweep::sweep_forever;
 use crate::data::view::Replica;
 use crate::error::{StoreError, describe};
@@ -32,7 +32,7 @@ use crate::net::voters::Voters;
 use crate::raft_types::{C, Runtime};
 use crate::store::Store;
 
-impl<M: Machine> Group<M> {
+impl<M: StateMachine> Group<M> {
     /// Opens a replica, or makes a new one if this disk never had it, and starts it. It takes part once peers can
     /// reach it: see [`crate::RaftServer::register`].
     pub async fn open(
@@ -46,7 +46,7 @@ impl<M: Machine> Group<M> {
         let (log, replica) = open_storage::<M>(id, machine, store, limits.tail_bytes_max, &faults).await?;
         let links = links_of(id, &log, store, env, &timings);
         let (clocks, followers) = (links.clocks.clone(), links.followers.clone());
-        let state_machine = StateMachine { replica: replica.clone(), log: log.clone() };
+        let state_machine = RaftStateMachineImpl { replica: replica.clone(), log: log.clone() };
         let raft = Raft::new(id.member, config, links.clone(), LogStore(log.clone()), state_machine);
         let raft = Runtime::scope(env.random.next_u64(), Box::pin(raft)).await;
         let raft = raft.map_err(|error| StoreError::Stopped { replica: id, reason: describe(&error) })?;
@@ -135,7 +135,7 @@ fn links_of(
 }
 
 /// Says that this replica leads, and looks whether the others remember; or looks whether another one still leads.
-fn look_after_others<M: Machine>(
+fn look_after_others<M: StateMachine>(
     handler: &GroupHandler<M>,
     log: &Arc<ReplicaLog>,
     links: &Links,
@@ -165,9 +165,9 @@ type Watched = (watch::Receiver<Progress>, watch::Receiver<Option<String>>);
 
 /// What the replica is, as others may watch it, and why it has stopped. Not under the group's spawner: this must live to
 /// say so.
-fn watch_over<M: Machine>(
+fn watch_over<M: StateMachine>(
     env: &Environment,
-    raft: &Raft<C, StateMachine<M>>,
+    raft: &Raft<C, RaftStateMachineImpl<M>>,
     replica: &Arc<Replica<M>>,
 ) -> Watched {
     let (progress_sender, progress) = watch::channel(Progress::default());
@@ -179,7 +179,7 @@ fn watch_over<M: Machine>(
 }
 
 /// Ends a replica whose rows have failed: it neither serves nor votes any more.
-async fn stop_when_failed<M: Machine>(raft: Raft<C, StateMachine<M>>, replica: Arc<Replica<M>>) {
+async fn stop_when_failed<M: StateMachine>(raft: Raft<C, RaftStateMachineImpl<M>>, replica: Arc<Replica<M>>) {
     let (id, mut failure) = (replica.id, replica.failure.subscribe());
     // Not to outlive the replica.
     drop(replica);
@@ -204,7 +204,7 @@ async fn stop_when_failed<M: Machine>(raft: Raft<C, StateMachine<M>>, replica: A
 type Storage<M> = (Arc<ReplicaLog>, Arc<Replica<M>>);
 
 /// Opens the log and the data of a replica and checks that they belong together.
-async fn open_storage<M: Machine>(
+async fn open_storage<M: StateMachine>(
     id: ReplicaId,
     machine: M::Options,
     store: &Arc<Store>,

@@ -1,6 +1,6 @@
 //! How a group is opened: who it is, how patient it is, how much it takes.
 
-use flotilla_types::Machine;
+use flotilla_types::StateMachine;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 
 use crate::error::StoreError;
@@ -8,7 +8,7 @@ use crate::ids::ReplicaId;
 
 /// What [`crate::Group::open`] needs.
 #[derive(Clone)]
-pub struct GroupOptions<M: Machine> {
+pub struct GroupOptions<M: StateMachine> {
     /// Which replica.
     pub replica: ReplicaId,
     /// What the machine must know before its first row.
@@ -19,7 +19,7 @@ pub struct GroupOptions<M: Machine> {
     pub limits: GroupLimits,
 }
 
-impl<M: Machine> GroupOptions<M> {
+impl<M: StateMachine> GroupOptions<M> {
     /// Default timings and limits.
     pub fn new(replica: ReplicaId, machine: M::Options) -> Self {
         Self { replica, machine, timings: RaftTimings::default(), limits: GroupLimits::default() }
@@ -103,7 +103,7 @@ pub struct GroupLimits {
     /// The longest encoded command.
     pub command_bytes_max: usize,
     /// How many entries are under way before commands wait for more to join them. On a busy machine a few may wait some milliseconds
-    /// before that, too ([`Machine::may_linger`]).
+    /// before that, too ([`StateMachine::may_linger`]).
     pub entries_in_flight: usize,
     /// The most proposals that wait.
     pub queue_proposals_max: usize,

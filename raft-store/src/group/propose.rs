@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_proto::faults::{Faults, site};
+use flotilla_env::failpoints::{Faults, site};
 use flotilla_proto::raft_v1 as pb;
-use flotilla_types::{Machine, Wire};
+use flotilla_types::{StateMachine, Wire};
 use futures::future::{FutureExt, OptionFuture};
 use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::Raft;
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep_until};
 use super::linger::Linger;
 use super::options::{GroupLimits, RaftTimings};
 use super::progress::{Progress, Role};
-use crate::data::state_machine::StateMachine;
+use crate::data::state_machine::RaftStateMachineImpl;
 use crate::error::{Leader, ProposeError, describe};
 use crate::log::writer::LogWriter;
 use crate::processors;
@@ -36,15 +36,15 @@ use crate::raft_types::{C, Commands};
 /// What an overloaded caller is told to wait.
 const RETRY_AFTER_MS: u64 = 20;
 
-type Reply<M> = Result<Vec<<M as Machine>::Response>, ProposeError>;
+type Reply<M> = Result<Vec<<M as StateMachine>::Response>, ProposeError>;
 
 /// Commands that travel in one entry, and who waits for them.
-struct Proposal<M: Machine> {
+struct Proposal<M: StateMachine> {
     commands: Vec<Bytes>,
     /// What the only command brings; empty: nothing.
     table: Bytes,
     bytes: usize,
-    /// Whether all of the commands [may wait](Machine::may_linger) for others.
+    /// Whether all of the commands [may wait](StateMachine::may_linger) for others.
     may_linger: bool,
     queued: Instant,
     reply: oneshot::Sender<Reply<M>>,
@@ -52,7 +52,7 @@ struct Proposal<M: Machine> {
 }
 
 /// The way into a group's queue.
-pub(crate) struct Proposals<M: Machine> {
+pub(crate) struct Proposals<M: StateMachine> {
     queue: mpsc::Sender<Proposal<M>>,
     room: Arc<Semaphore>,
     progress: watch::Receiver<Progress>,
@@ -61,10 +61,10 @@ pub(crate) struct Proposals<M: Machine> {
     faults: Faults,
 }
 
-impl<M: Machine> Proposals<M> {
+impl<M: StateMachine> Proposals<M> {
     /// The queue, and the task that must run.
     pub fn new(
-        raft: Raft<C, StateMachine<M>>,
+        raft: Raft<C, RaftStateMachineImpl<M>>,
         progress: watch::Receiver<Progress>,
         limits: &GroupLimits,
         timings: &RaftTimings,
@@ -144,7 +144,7 @@ impl<M: Machine> Proposals<M> {
 
 /// A committed command that cannot be decoded would stop every replica of the group for good. An encoder may write
 /// what its decoder refuses, such as messages nested too deeply.
-fn check_readable<M: Machine>(commands: &[Bytes]) -> Result<(), ProposeError> {
+fn check_readable<M: StateMachine>(commands: &[Bytes]) -> Result<(), ProposeError> {
     let unreadable = commands.iter().find_map(|command| M::Command::decode_from(command.clone()).err());
     match unreadable {
         Some(error) => Err(ProposeError::Invalid(describe(&error))),
@@ -152,8 +152,8 @@ fn check_readable<M: Machine>(commands: &[Bytes]) -> Result<(), ProposeError> {
     }
 }
 
-struct Coalescer<M: Machine> {
-    raft: Raft<C, StateMachine<M>>,
+struct Coalescer<M: StateMachine> {
+    raft: Raft<C, RaftStateMachineImpl<M>>,
     queued: mpsc::Receiver<Proposal<M>>,
     /// Taken from the queue, for the next entry: they linger, or did not fit into the last.
     waiting: VecDeque<Proposal<M>>,
@@ -162,7 +162,7 @@ struct Coalescer<M: Machine> {
     faults: Faults,
 }
 
-impl<M: Machine> Coalescer<M> {
+impl<M: StateMachine> Coalescer<M> {
     async fn run(mut self) {
         let mut under_way = FuturesUnordered::new();
         let in_flight = self.limits.entries_in_flight.max(1);
@@ -235,12 +235,16 @@ impl<M: Machine> Coalescer<M> {
 }
 
 /// How many commands they have.
-fn count<'p, M: Machine>(proposals: impl IntoIterator<Item = &'p Proposal<M>>) -> usize {
+fn count<'p, M: StateMachine>(proposals: impl IntoIterator<Item = &'p Proposal<M>>) -> usize {
     proposals.into_iter().map(|proposal| proposal.commands.len()).sum()
 }
 
 /// Writes one entry and answers its proposals.
-async fn write<M: Machine>(raft: Raft<C, StateMachine<M>>, mut entry: Vec<Proposal<M>>, patience: Duration) {
+async fn write<M: StateMachine>(
+    raft: Raft<C, RaftStateMachineImpl<M>>,
+    mut entry: Vec<Proposal<M>>,
+    patience: Duration,
+) {
     let commands = entry.iter_mut().flat_map(|proposal| {
         let commands = proposal.commands.iter_mut();
         commands.map(std::mem::take)
@@ -259,8 +263,8 @@ async fn write<M: Machine>(raft: Raft<C, StateMachine<M>>, mut entry: Vec<Propos
     }
 }
 
-async fn submit<M: Machine>(
-    raft: Raft<C, StateMachine<M>>,
+async fn submit<M: StateMachine>(
+    raft: Raft<C, RaftStateMachineImpl<M>>,
     batch: pb::CommandBatch,
     table: Bytes,
 ) -> Reply<M> {
@@ -283,7 +287,7 @@ async fn submit<M: Machine>(
     whole.ok_or_else(|| unknown("the entry was applied without responses"))
 }
 
-fn answer<M: Machine>(entry: Vec<Proposal<M>>, responses: Vec<M::Response>) {
+fn answer<M: StateMachine>(entry: Vec<Proposal<M>>, responses: Vec<M::Response>) {
     let mut responses = responses.into_iter();
     for proposal in entry {
         let own = responses.by_ref().take(proposal.commands.len()).collect();

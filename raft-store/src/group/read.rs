@@ -5,9 +5,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::env::Spawner;
-use flotilla_types::Machine;
-use flotilla_types::planted::{self, Bug};
+use flotilla_env::Spawner;
+use flotilla_types::StateMachine;
+use flotilla_types::mutants::{self, Bug};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::{Raft, ReadPolicy};
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::options::{GroupLimits, RaftTimings};
 use super::progress::{Progress, Role};
 use super::propose::leader;
-use crate::data::state_machine::StateMachine;
+use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::view::Replica;
 use crate::error::{ReadError, describe};
 use crate::net::followers::{Followers, is_majority};
@@ -27,20 +27,20 @@ const RETRY_AFTER_MS: u64 = 20;
 /// The most reads that share one snapshot of the rows.
 const BATCH_MAX: usize = 256;
 
-type Reply<M> = Result<<M as Machine>::Answer, ReadError>;
+type Reply<M> = Result<<M as StateMachine>::Answer, ReadError>;
 
-struct Read<M: Machine> {
+struct Read<M: StateMachine> {
     query: M::Query,
     reply: oneshot::Sender<Reply<M>>,
 }
 
 /// The way into a group's queue of reads.
-pub(crate) struct Reads<M: Machine> {
+pub(crate) struct Reads<M: StateMachine> {
     queue: mpsc::Sender<Read<M>>,
     pub leadership: Arc<Leadership<M>>,
 }
 
-impl<M: Machine> Reads<M> {
+impl<M: StateMachine> Reads<M> {
     /// The queue, and the task that must run.
     pub fn new(
         leadership: Arc<Leadership<M>>,
@@ -77,10 +77,10 @@ impl<M: Machine> Reads<M> {
 
 /// One confirmation at a time; what arrives meanwhile waits for the next. The queries of a batch run in a task of
 /// their own, so that the next confirmation need not wait for them.
-async fn run<M: Machine>(reader: Arc<Reader<M>>, mut queued: mpsc::Receiver<Read<M>>, spawner: Spawner) {
+async fn run<M: StateMachine>(reader: Arc<Reader<M>>, mut queued: mpsc::Receiver<Read<M>>, spawner: Spawner) {
     let (mut batch, mut trust) = (Vec::new(), None);
     while queued.recv_many(&mut batch, usize::MAX).await > 0 {
-        let confirmed = match planted::is(Bug::LateAnswerConfirms) {
+        let confirmed = match mutants::is(Bug::LateAnswerConfirms) {
             true => reader.trust(&mut trust).await,
             false => reader.confirm().await,
         };
@@ -90,7 +90,7 @@ async fn run<M: Machine>(reader: Arc<Reader<M>>, mut queued: mpsc::Receiver<Read
                 let reader = reader.clone();
                 spawner.spawn(async move {
                     reader.answer(reads);
-                    if planted::is(Bug::ReadTasksStay) {
+                    if mutants::is(Bug::ReadTasksStay) {
                         std::future::pending::<()>().await;
                     }
                 });
@@ -105,18 +105,18 @@ async fn run<M: Machine>(reader: Arc<Reader<M>>, mut queued: mpsc::Receiver<Read
 }
 
 /// Whether this replica leads: asked of the others, not of itself.
-pub(crate) struct Leadership<M: Machine> {
-    raft: Raft<C, StateMachine<M>>,
+pub(crate) struct Leadership<M: StateMachine> {
+    raft: Raft<C, RaftStateMachineImpl<M>>,
     followers: Arc<Followers>,
     progress: watch::Receiver<Progress>,
     /// As long as openraft itself would wait: whoever reads next waits behind this.
     patience: Duration,
 }
 
-impl<M: Machine> Leadership<M> {
+impl<M: StateMachine> Leadership<M> {
     /// `followers` is where the replica's links note who answers.
     pub fn new(
-        raft: Raft<C, StateMachine<M>>,
+        raft: Raft<C, RaftStateMachineImpl<M>>,
         followers: Arc<Followers>,
         progress: watch::Receiver<Progress>,
         timings: &RaftTimings,
@@ -128,7 +128,7 @@ impl<M: Machine> Leadership<M> {
     /// Returns when a majority has followed this leader after the call; with the index of the last entry that may have
     /// been committed before.
     pub async fn confirm(&self) -> Result<u64, ReadError> {
-        if planted::is(Bug::LateAnswerConfirms) {
+        if mutants::is(Bug::LateAnswerConfirms) {
             return self.confirm_hastily().await;
         }
         let begun = self.followers.number();
@@ -176,16 +176,16 @@ impl<M: Machine> Leadership<M> {
     }
 }
 
-struct Reader<M: Machine> {
+struct Reader<M: StateMachine> {
     leadership: Arc<Leadership<M>>,
     replica: Arc<Replica<M>>,
     patience: Duration,
 }
 
-impl<M: Machine> Reader<M> {
+impl<M: StateMachine> Reader<M> {
     /// Returns when this replica was the leader after the call and has applied all that was committed before it.
     async fn confirm(&self) -> Result<(), ReadError> {
-        if planted::is(Bug::StaleRead) {
+        if mutants::is(Bug::StaleRead) {
             return Ok(());
         }
         let confirmed = tokio::time::timeout(self.patience, async {
@@ -220,7 +220,7 @@ impl<M: Machine> Reader<M> {
     }
 }
 
-fn answer_some<M: Machine>(replica: &Replica<M>, reads: Vec<Read<M>>) {
+fn answer_some<M: StateMachine>(replica: &Replica<M>, reads: Vec<Read<M>>) {
     let mut long = Vec::new();
     for read in reads {
         match briefly(replica, read.query) {
@@ -241,7 +241,7 @@ fn answer_some<M: Machine>(replica: &Replica<M>, reads: Vec<Read<M>>) {
 }
 
 /// Answers a brief query, with the index of the last entry applied; gives any other back. The machine that says which it is also answers.
-pub(crate) fn briefly<M: Machine>(
+pub(crate) fn briefly<M: StateMachine>(
     replica: &Replica<M>,
     asked: M::Query,
 ) -> Result<(u64, Reply<M>), M::Query> {
@@ -252,7 +252,7 @@ pub(crate) fn briefly<M: Machine>(
 }
 
 /// Runs one query. A panic in it is the query's failure, not the replica's; rows that cannot be read are the replica's.
-pub(crate) fn query<M: Machine>(
+pub(crate) fn query<M: StateMachine>(
     replica: &Replica<M>,
     machine: &M,
     rows: &dyn flotilla_types::Reader,

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use flotilla_types::Machine;
+use flotilla_types::StateMachine;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
 use super::members::obstacle;
 use crate::blocking::blocking;
-use crate::data::state_machine::StateMachine;
+use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::view::Replica;
 use crate::error::{describe, is_corrupt};
 use crate::log::replica::ReplicaLog;
@@ -18,8 +18,8 @@ use crate::net::link::Links;
 use crate::raft_types::C;
 
 /// Reads this replica's snapshot whenever a member has refused it. Runs until the replica stops.
-pub(crate) async fn watch<M: Machine>(
-    raft: Raft<C, StateMachine<M>>,
+pub(crate) async fn watch<M: StateMachine>(
+    raft: Raft<C, RaftStateMachineImpl<M>>,
     replica: Arc<Replica<M>>,
     log: Arc<ReplicaLog>,
     links: Links,
@@ -39,7 +39,11 @@ pub(crate) async fn watch<M: Machine>(
 }
 
 /// To any voter that can lead at once. If none can, the next refusal comes soon.
-async fn hand_over<M: Machine>(raft: &Raft<C, StateMachine<M>>, log: &ReplicaLog, links: &Links) {
+async fn hand_over<M: StateMachine>(
+    raft: &Raft<C, RaftStateMachineImpl<M>>,
+    log: &ReplicaLog,
+    links: &Links,
+) {
     let members = raft.metrics().borrow_watched().membership_config.clone();
     for member in members.voter_ids().filter(|member| *member != links.own.member) {
         if obstacle(raft, log, links, member).await.is_none() {

@@ -12,8 +12,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::net::is_refused;
-use flotilla_types::{Machine, MemberId};
+use flotilla_env::net::is_refused;
+use flotilla_types::{MemberId, StateMachine};
 use futures::future::join_all;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -22,7 +22,7 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::data::state_machine::StateMachine;
+use crate::data::state_machine::RaftStateMachineImpl;
 use crate::ids::Peer;
 use crate::log::replica::ReplicaLog;
 use crate::net::handler::Heard;
@@ -36,8 +36,8 @@ const CALLS: u32 = 3;
 const CALL_PAUSE: Duration = Duration::from_millis(5);
 
 /// Looks after the leader whenever one of its streams has `ended`. Runs until the replica stops.
-pub(crate) async fn fill<M: Machine>(
-    raft: Raft<C, StateMachine<M>>,
+pub(crate) async fn fill<M: StateMachine>(
+    raft: Raft<C, RaftStateMachineImpl<M>>,
     log: Arc<ReplicaLog>,
     links: Links,
     heard: Heard,

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flotilla_proto::faults::{Faults, mark};
+use flotilla_env::failpoints::{Faults, mark};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::WriteOp;
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::mutants::{self, Bug};
 use parking_lot::Mutex;
 
 use super::engine::LogEngine;
@@ -155,7 +155,7 @@ impl ReplicaLog {
             let mut state = self.state.lock();
             let before = state.vote.replace(vote);
             let is_known = before.is_some_and(|before| before.leader_id == vote.leader_id);
-            if is_known || planted::is(Bug::VoteNotSynced) {
+            if is_known || mutants::is(Bug::VoteNotSynced) {
                 return Ok(());
             }
             self.submit(&mut state, Vec::new(), Done::Signal(done));
@@ -169,7 +169,7 @@ impl ReplicaLog {
     }
 
     pub fn append(&self, entries: impl IntoIterator<Item = Entry>, mut done: Done) {
-        if planted::is(Bug::LogNotSynced) {
+        if mutants::is(Bug::LogNotSynced) {
             done = done.hasten();
         }
         let mut rows = Vec::new();

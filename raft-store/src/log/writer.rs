@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
-use flotilla_proto::env::Environment;
-use flotilla_types::planted::{self, Bug};
+use flotilla_env::Environment;
+use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{WriteBatch, WriteOp};
 use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex};
@@ -338,7 +338,7 @@ impl Rounds {
             None if rows.is_empty() => Ok(()),
             None => self.sync(rows).map_err(|error| (error.kind(), error.to_string())),
         };
-        let result = if planted::is(Bug::FsyncErrorSwallowed) { Ok(()) } else { result };
+        let result = if mutants::is(Bug::FsyncErrorSwallowed) { Ok(()) } else { result };
         if let Err(poison) = &result
             && self.poison.is_none()
         {

@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_proto::env::Spawner;
-use flotilla_proto::net::Lane;
+use flotilla_env::Spawner;
+use flotilla_env::net::Lane;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::MemberId;
 use openraft::base::BoxFuture;

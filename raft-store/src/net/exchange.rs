@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::iter::{from_fn, once};
 use std::time::Duration;
 
-use flotilla_proto::net::Lane;
+use flotilla_env::net::Lane;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::limits::GROUPS_MAX;
 use openraft::base::BoxFuture;

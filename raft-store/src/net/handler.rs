@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use flotilla_proto::env::{Clock, Random, Spawner};
-use flotilla_proto::faults::{mark, site};
+use flotilla_env::failpoints::{mark, site};
+use flotilla_env::{Clock, Random, Spawner};
 use flotilla_proto::raft_v1 as pb;
-use flotilla_types::Machine;
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::StateMachine;
+use flotilla_types::mutants::{self, Bug};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -23,7 +23,7 @@ use tonic::{Status, Streaming};
 
 use crate::blocking::blocking;
 use crate::convert;
-use crate::data::state_machine::StateMachine;
+use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::view::Replica;
 use crate::log::replica::next;
 use crate::net::ahead::Held;
@@ -64,8 +64,8 @@ pub(crate) trait Handler: Send + Sync {
 }
 
 /// The one implementation.
-pub(crate) struct GroupHandler<M: Machine> {
-    pub raft: Raft<C, StateMachine<M>>,
+pub(crate) struct GroupHandler<M: StateMachine> {
+    pub raft: Raft<C, RaftStateMachineImpl<M>>,
     pub replica: Arc<Replica<M>>,
     /// Every answer says what it shows.
     pub clock: Arc<dyn Clock>,
@@ -123,8 +123,8 @@ impl Heard {
 }
 
 /// Answers what fits to the log before it is there.
-fn hasty<M: Machine>(
-    raft: Raft<C, StateMachine<M>>,
+fn hasty<M: StateMachine>(
+    raft: Raft<C, RaftStateMachineImpl<M>>,
     requests: BoxStream<'static, AppendEntriesRequest<C>>,
 ) -> impl Stream<Item = Result<pb::AppendReply, Status>> {
     requests.then(move |request| {
@@ -148,12 +148,12 @@ fn stopped(error: impl std::fmt::Display) -> Status {
 }
 
 #[async_trait]
-impl<M: Machine> Handler for GroupHandler<M> {
+impl<M: StateMachine> Handler for GroupHandler<M> {
     fn stream(
         &self,
         requests: BoxStream<'static, AppendEntriesRequest<C>>,
     ) -> BoxStream<'static, Result<pb::AppendReply, Status>> {
-        if planted::is(Bug::AckBeforeQuorum) {
+        if mutants::is(Bug::AckBeforeQuorum) {
             return hasty(self.raft.clone(), requests).boxed();
         }
         // Both halves end with the group: openraft holds the requests in a task of its own.
@@ -220,7 +220,7 @@ impl<M: Machine> Handler for GroupHandler<M> {
         };
         let mut response = response.map_err(stopped)?;
         let same_term = response.vote.leader_id.term == asked.leader_id.term;
-        if planted::is(Bug::VotesTwice) && same_term && !pre_vote {
+        if mutants::is(Bug::VotesTwice) && same_term && !pre_vote {
             (response.vote, response.vote_granted) = (asked, true);
         }
         Ok(pb::VoteReply {

@@ -1,7 +1,7 @@
 //! Heartbeats to one member, one at a time. They go with those of the node's other groups ([`super::exchange`]), or, to a node of an
 //! earlier version, on a stream of their own that stays open.
 
-use flotilla_proto::net::Lane;
+use flotilla_env::net::Lane;
 use flotilla_proto::raft_v1 as pb;
 use futures::channel::mpsc;
 use futures::{SinkExt, StreamExt, stream};

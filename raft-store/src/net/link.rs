@@ -5,9 +5,9 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::env::Spawner;
-use flotilla_proto::faults::Faults;
-use flotilla_proto::net::{GrpcService, Lane, Network};
+use flotilla_env::Spawner;
+use flotilla_env::failpoints::Faults;
+use flotilla_env::net::{GrpcService, Lane, Network};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::raft_service_client::RaftServiceClient;
 use flotilla_types::{ClusterId, MemberId, NodeId};
@@ -30,13 +30,13 @@ use super::exchange::Ways;
 use super::followers::{Followers, follows};
 use super::heartbeat::Heartbeats;
 use super::laggards::Laggards;
-use super::throttle::Throttle;
 use super::voters::Voters;
 use crate::convert::{self, Route};
 use crate::data::snapshot::SnapshotHandle;
 use crate::group::options::RaftTimings;
 use crate::ids::{Peer, ReplicaId};
 use crate::raft_types::{C, LogId, Vote};
+use flotilla_env::RateLimiter;
 
 /// The largest Raft message: a full log entry that ends in the largest command, with room for framing.
 pub(crate) const RAFT_MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -59,7 +59,7 @@ pub(crate) struct Links {
     /// Looked up for each new stream and call.
     pub addresses: Arc<Addresses>,
     /// How fast snapshots go.
-    pub throttle: Arc<Throttle>,
+    pub throttle: RateLimiter,
     /// The ways of the node's heartbeats, and who runs them.
     pub ways: Arc<Ways>,
     pub spawner: Spawner,

@@ -26,5 +26,4 @@ pub(crate) mod receive;
 pub(crate) mod send;
 pub(crate) mod server;
 pub(crate) mod stream;
-pub(crate) mod throttle;
 pub(crate) mod voters;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_proto::faults::{Faults, site};
-use flotilla_proto::net::Lane;
+use flotilla_env::failpoints::{Faults, site};
+use flotilla_env::net::Lane;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::snapshot_frame::Frame;
 use futures::{Stream, stream};
@@ -20,12 +20,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::link::{Link, malformed, rpc_error};
-use super::throttle::Throttle;
 use crate::blocking::blocking;
 use crate::convert;
 use crate::data::snapshot::SnapshotHandle;
 use crate::files::{File, OpenMode};
 use crate::raft_types::{C, Vote};
+use flotilla_env::RateLimiter;
 
 const CHUNK_BYTES: u64 = 512 * 1024;
 /// Before it installs a snapshot a peer reads all of it, at least so fast.
@@ -134,7 +134,7 @@ fn frames(
     reader: Reader,
     begin: pb::SnapshotBegin,
     progress: Arc<Progress>,
-    throttle: Arc<Throttle>,
+    throttle: RateLimiter,
 ) -> impl Stream<Item = pb::SnapshotFrame> + Send + 'static {
     let step = move |state: State| {
         let (progress, throttle) = (progress.clone(), throttle.clone());
@@ -158,7 +158,7 @@ fn frames(
                 State::Done => return None,
             };
             if let Frame::Chunk(chunk) = &frame {
-                throttle.pace(chunk.data.len()).await;
+                throttle.acquire(chunk.data.len() as u64).await;
             }
             progress.moved(matches!(state, State::Done));
             Some((pb::SnapshotFrame { frame: Some(frame) }, state))

@@ -7,7 +7,7 @@ use std::time::Duration;
 use flotilla_proto::identity::refuse_protocol;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::raft_service_server::{RaftService, RaftServiceServer};
-use flotilla_types::{ClusterId, Machine, MemberId};
+use flotilla_types::{ClusterId, MemberId, StateMachine};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
@@ -46,7 +46,7 @@ impl RaftServer {
     }
 
     /// Lets requests reach a group.
-    pub fn register<M: Machine>(&self, group: &Group<M>) {
+    pub fn register<M: StateMachine>(&self, group: &Group<M>) {
         self.groups.write().insert(group.id(), group.handler());
         self.deserted.send_replace(false);
     }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use flotilla_proto::faults::site;
-use flotilla_proto::net::Lane;
+use flotilla_env::failpoints::site;
+use flotilla_env::net::Lane;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::MemberId;
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::mutants::{self, Bug};
 use futures::{Stream, StreamExt, stream};
 use openraft::RPCTypes;
 use openraft::base::{BoxFuture, BoxStream};
@@ -264,7 +264,7 @@ impl Answers<'_> {
                 if let Some(sent) = sent {
                     self.links.clocks.heard(self.member, clock_ms, sent.at);
                     if matches!(&answer, Ok(answer) if follows(answer)) {
-                        let late = planted::is(Bug::LateAnswerConfirms);
+                        let late = mutants::is(Bug::LateAnswerConfirms);
                         let number = if late { self.links.followers.number() } else { sent.number };
                         self.links.followers.answered(self.member, sent.term, number);
                     }

@@ -62,7 +62,7 @@ impl Voters {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_proto::env::Environment;
+    use flotilla_env::Environment;
     use flotilla_proto::raft_v1 as pb;
     use flotilla_types::{ClusterId, ConfigNum, GroupId, NodeId};
 

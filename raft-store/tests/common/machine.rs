@@ -1,8 +1,8 @@
 //! A small key-value machine, for tests of what lies below machines.
 
 use bytes::Bytes;
-use flotilla_types::machine::Bulk;
-use flotilla_types::{EngineError, Machine, Reader, Txn, Wire};
+use flotilla_types::state_machine::Bulk;
+use flotilla_types::{EngineError, Reader, StateMachine, Txn, Wire};
 
 /// What to do with a key.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -121,7 +121,7 @@ fn row(key: &[u8]) -> Vec<u8> {
     [b"k", key].concat()
 }
 
-impl Machine for Kv {
+impl StateMachine for Kv {
     type Options = ();
     type Command = Command;
     type Response = Response;

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::env::Environment;
-use flotilla_proto::faults::Faults;
+use flotilla_env::Environment;
+use flotilla_env::failpoints::Faults;
 use flotilla_raft_store::{
     Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, RaftServer, RaftTimings, ReplicaId, Store,
     StoreOptions,

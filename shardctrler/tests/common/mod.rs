@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use flotilla_shardctrler::api::command::{Bootstrap, Command, Kind, Register};
 use flotilla_shardctrler::api::{Directory, GroupState, Replica};
 use flotilla_shardctrler::{Answer, Code, ConfigAnswer, Options, Query, Response, ShardCtrler};
-use flotilla_types::{ConfigNum, Engine, Machine, MemEngine, ShardConfig, Txn, Wire};
+use flotilla_types::{ConfigNum, Engine, MemEngine, ShardConfig, StateMachine, Txn, Wire};
 
 pub const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
 

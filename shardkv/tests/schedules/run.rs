@@ -7,7 +7,7 @@ use flotilla_shardkv::api::command::{AtConfig, Kind, Seal, Tick};
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_shardkv::api::{Answer, Code, Query, ShardPhase, TransferAnswer, WriteId};
 use flotilla_shardkv::{Action, Options};
-use flotilla_types::{ConfigNum, GroupId, Machine, ShardConfig, ShardId, shard_of_key};
+use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine, shard_of_key};
 
 use super::steps::{GROUPS, KEYS, SHARDS, Step, key_of, shard_of};
 use super::world;

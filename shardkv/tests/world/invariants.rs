@@ -9,7 +9,7 @@ use flotilla_shardkv::api::{Answer, GroupStatus, Query, RowKind};
 use flotilla_shardkv::rows::{Home, RowKey};
 use flotilla_shardkv::state::ShardState;
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
-use flotilla_types::{Machine, Reader, ShardId, Wire};
+use flotilla_types::{Reader, ShardId, StateMachine, Wire};
 
 use super::Replica;
 

@@ -15,7 +15,7 @@ use flotilla_shardkv::api::op::{self, Kind as OpKind, Op};
 use flotilla_shardkv::api::{Answer, Chunk, Command, Query, Reply, TransferAnswer, WriteId};
 use flotilla_shardkv::{Action, Options, Outcome, ShardKv};
 use flotilla_types::{
-    Engine, GroupId, Machine, MemEngine, Reader, ShardConfig, ShardId, Txn, Wire, WriteBatch, WriteOp,
+    Engine, GroupId, MemEngine, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire, WriteBatch, WriteOp,
     shard_of_key,
 };
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use flotilla_backup::{Limits, Patience, PlainClient, Target};
 use flotilla_bench::{Base, Sampler};
+use flotilla_objstore::{Limits, Patience, PlainClient, Target};
 use flotilla_proto::migration_v1::{Record, State};
 use serde::Serialize;
 

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use flotilla_backup::{Location, Patience, Target};
 use flotilla_bench::{Gaps, Sampler};
+use flotilla_objstore::{Location, Patience, Target};
 use flotilla_proto::migration_v1::{CancelRequest, GetRequest, Options, Record, StartRequest, State};
 
 use super::super::failed;

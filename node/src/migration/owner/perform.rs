@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use flotilla_backup::BackupError;
 use flotilla_cloud_migration::command::{
     CompensationDone, Empty, Frozen, Kind, OfGroup, Registered, SetProgress,
 };
-use flotilla_cloud_migration::dump::{Manifest, Plan};
 use flotilla_cloud_migration::record::Ack;
 use flotilla_cloud_migration::work::Task;
 use flotilla_cloud_migration::{Command, Compensation, Failure, Freeze, Group, Record, State, Undo};
-use flotilla_proto::faults::site;
+use flotilla_dump::{Manifest, Plan};
+use flotilla_env::failpoints::site;
+use flotilla_objstore::BackupError;
 use flotilla_proto::migration_v1::{ChangeResponse, Verdict};
 use flotilla_types::{ConfigNum, GroupId};
 use futures::future::BoxFuture;

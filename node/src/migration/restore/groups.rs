@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{Command, Kind, Restore as Wish, RestoreStep};
-use flotilla_cloud_migration::dump::{FileHasher, Manifest, Sums};
 use flotilla_cloud_migration::{Outcome, Restoring};
+use flotilla_dump::{FileHasher, Manifest, Sums};
 use flotilla_proto::migration_v1::{ChangeResponse, Verdict};
 use flotilla_proto::restore_v1::Page;
 use flotilla_proto::restore_v1::step_request::Step;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_cloud_migration::dump::ManifestFile;
+use flotilla_dump::ManifestFile;
 use flotilla_proto::kv_v1::{Code, Command, Hint, Reply, command};
 use flotilla_proto::restore_v1::step_request::Step;
 use flotilla_proto::restore_v1::{Place, StepRequest, StepResponse};

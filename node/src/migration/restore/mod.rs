@@ -25,8 +25,8 @@ mod readers;
 mod run;
 mod spread;
 
-use flotilla_backup::{BackupError, Incoming, Piece};
-use flotilla_cloud_migration::dump::DumpError;
+use flotilla_dump::DumpError;
+use flotilla_objstore::{BackupError, Incoming, Piece};
 
 use crate::migration::reporter::Unreported;
 use crate::reconcile::Failure;

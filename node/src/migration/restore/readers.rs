@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_backup::Target;
-use flotilla_cloud_migration::dump::ManifestFile;
+use flotilla_dump::ManifestFile;
+use flotilla_objstore::Target;
 use flotilla_proto::restore_v1::{Beat, ReadFileRequest, RunRequest};
 use flotilla_types::limits::{KEY_BYTES_MAX, SHARDS_MAX};
 use futures::{Stream, StreamExt, stream};

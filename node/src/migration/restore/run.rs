@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_backup::{Location, Patience};
-use flotilla_cloud_migration::dump::Manifest;
+use flotilla_dump::Manifest;
+use flotilla_objstore::{Location, Patience};
 use flotilla_proto::restore_v1::{Progress, RunRequest};
 use flotilla_types::GroupId;
 use futures::future::BoxFuture;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_backup::Piece;
-use flotilla_cloud_migration::dump::{Block, ManifestFile, RowKind, ShardFacts};
+use flotilla_dump::{Block, ManifestFile, RowKind, ShardFacts};
+use flotilla_objstore::Piece;
 use flotilla_proto::kv_v1::Row;
 use flotilla_shardkv::api::RowKind as KvRowKind;
 use flotilla_shardkv::api::restore::RestoreRows;

@@ -10,7 +10,7 @@ use flotilla_proto::kv_v1::{
 use flotilla_raft_store::{Group, ProposeError};
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
-use flotilla_types::planted::{self, Bug};
+use flotilla_types::mutants::{self, Bug};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Commands, routing_key, unanswered};
@@ -119,7 +119,7 @@ impl Commands {
     // The group, if nothing is to be looked at for each write.
     fn unhindered(&self, gid: GroupId) -> Option<Group<ShardKv>> {
         let group = self.replicas.shards(gid)?;
-        let free = group.is_leader() && !group.machine().is_frozen() && !planted::is(Bug::DedupAtPropose);
+        let free = group.is_leader() && !group.machine().is_frozen() && !mutants::is(Bug::DedupAtPropose);
         free.then_some(group)
     }
 

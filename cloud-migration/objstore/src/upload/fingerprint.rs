@@ -1,0 +1,235 @@
+//! What a file's ETags must be, and whether the file is still what was dumped: both from reading it once, while what was read
+//! already travels.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use flotilla_dump::{Digest as Blake3, FileHasher};
+use futures::FutureExt;
+use md5::{Digest, Md5};
+use tokio::sync::watch;
+
+use super::UploadJob;
+use super::local::{LocalFile, blocking};
+use crate::error::BackupError;
+use crate::turns::in_turn;
+
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// The digests of a file as they become known: of its parts in order, then of the whole. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Reading {
+    path: PathBuf,
+    known: watch::Receiver<Known>,
+}
+
+/// What is known of a file so far.
+#[derive(Default, Debug)]
+struct Known {
+    parts: Vec<[u8; 16]>,
+    whole: Option<Result<Arc<Fingerprint>, Arc<std::io::Error>>>,
+}
+
+/// The digests of a file, whole and by parts.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Fingerprint {
+    blake3: Blake3,
+    parts: Vec<[u8; 16]>,
+}
+
+impl Reading {
+    /// Begins to read a job's file, away from the runtime's threads; that ends when the file does, or when nobody waits any more.
+    pub fn begin(file: Arc<dyn LocalFile>, job: &UploadJob, part_bytes: u64) -> Result<Self, BackupError> {
+        let size = file.size().map_err(|source| BackupError::Local { path: job.path.clone(), source })?;
+        if size != job.length {
+            let what = format!("it has {size} bytes, {} were dumped", job.length);
+            return Err(BackupError::LocalDamaged { path: job.path.clone(), what });
+        }
+        let (to, known) = watch::channel(Known::default());
+        let read = blocking(move || {
+            let read = in_turn(|| Fingerprint::read(&*file, size, part_bytes, &to));
+            if let Some(whole) = read.transpose() {
+                to.send_modify(|known| known.whole = Some(whole.map(Arc::new).map_err(Arc::new)));
+            }
+        });
+        // The first poll begins it, on a thread of its own; on a runtime of one thread it is done by then.
+        let _ = read.now_or_never();
+        Ok(Self { path: job.path.clone(), known })
+    }
+
+    /// The MD5 of a part, from 1, once it was read.
+    pub async fn part(&self, number: u32) -> Result<[u8; 16], BackupError> {
+        let at = (number as usize).saturating_sub(1);
+        let found = |known: &Known| match (known.parts.get(at), &known.whole) {
+            (Some(part), _) => Some(Ok(*part)),
+            (None, Some(Err(source))) => Some(Err(Some(source.clone()))),
+            (None, Some(Ok(_))) => Some(Err(None)),
+            (None, None) => None,
+        };
+        self.when(found).await?.map_err(|source| match source {
+            Some(source) => self.failed(&source),
+            None => BackupError::LocalDamaged {
+                path: self.path.clone(),
+                what: format!("it is shorter than it was: part {number} is missing"),
+            },
+        })
+    }
+
+    /// All digests, once the file was read to its end.
+    pub async fn whole(&self) -> Result<Arc<Fingerprint>, BackupError> {
+        self.when(|known| known.whole.clone()).await?.map_err(|source| self.failed(&source))
+    }
+
+    /// Whether a part's ETag is right.
+    pub async fn is_part(&self, number: u32, etag: &str) -> Result<bool, BackupError> {
+        Ok(bare(etag) == hex(&self.part(number).await?))
+    }
+
+    async fn when<T>(&self, look: impl Fn(&Known) -> Option<T>) -> Result<T, BackupError> {
+        let mut known = self.known.clone();
+        let ready = known.wait_for(|known| look(known).is_some()).await;
+        // Only the end of this process ends the reading before it has said how it ended.
+        ready.ok().and_then(|known| look(&known)).ok_or(BackupError::Cancelled)
+    }
+
+    fn failed(&self, source: &std::io::Error) -> BackupError {
+        let source = std::io::Error::new(source.kind(), source.to_string());
+        BackupError::Local { path: self.path.clone(), source }
+    }
+}
+
+impl Fingerprint {
+    /// Reads a file and tells of each part. None: nobody waits any more.
+    fn read(
+        file: &dyn LocalFile,
+        size: u64,
+        part_bytes: u64,
+        to: &watch::Sender<Known>,
+    ) -> std::io::Result<Option<Self>> {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let (mut whole, mut part) = (FileHasher::default(), Md5::new());
+        let (mut length, mut in_part) = (0, 0);
+        let tell = |part: Md5| to.send_modify(|known| known.parts.push(part.finalize().into()));
+        while length < size {
+            if to.is_closed() {
+                return Ok(None);
+            }
+            let most = (part_bytes - in_part).min(size - length);
+            let read = usize::try_from(most).unwrap_or(BUFFER_BYTES).min(BUFFER_BYTES);
+            file.read_exact_at(&mut buffer[..read], length)?;
+            whole.update(&buffer[..read]);
+            part.update(&buffer[..read]);
+            length += read as u64;
+            in_part += read as u64;
+            if in_part == part_bytes {
+                tell(std::mem::take(&mut part));
+                in_part = 0;
+            }
+        }
+        // An empty file is one empty part.
+        if in_part > 0 || size == 0 {
+            tell(part);
+        }
+        let parts = to.borrow().parts.clone();
+        Ok(Some(Self { blake3: whole.digest(), parts }))
+    }
+
+    /// Whether it is the file that was dumped.
+    pub fn check(&self, job: &UploadJob) -> Result<(), BackupError> {
+        if self.blake3 == job.blake3 {
+            return Ok(());
+        }
+        let what = "its digest is not that of what was dumped".to_owned();
+        Err(BackupError::LocalDamaged { path: job.path.clone(), what })
+    }
+
+    /// Whether the object's ETag is right, sent in parts or, where there is one part, whole.
+    pub fn is_object(&self, etag: &str) -> bool {
+        let etag = bare(etag);
+        etag == self.of_parts() || (self.parts.len() == 1 && etag == hex(&self.parts[0]))
+    }
+
+    /// The ETag of an object that was sent in parts: the MD5 of the parts' MD5s, and their number.
+    pub fn of_parts(&self) -> String {
+        let mut digest = Md5::new();
+        self.parts.iter().for_each(|part| digest.update(part));
+        let digest: [u8; 16] = digest.finalize().into();
+        format!("{}-{}", hex(&digest), self.parts.len())
+    }
+}
+
+/// An ETag without its quotes; stores differ in sending them.
+pub fn bare(etag: &str) -> &str {
+    etag.trim_matches('"')
+}
+
+/// Bytes in lower-case hexadecimal digits.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Bytes in base 64, as Content-MD5 wants them.
+pub fn base64(bytes: &[u8; 16]) -> String {
+    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    let mut out = String::with_capacity(24);
+    for three in bytes.chunks(3) {
+        let number = three.iter().fold(0_u32, |number, byte| number << 8 | u32::from(*byte))
+            << (8 * (3 - three.len()));
+        for at in 0..4 {
+            let digit = DIGITS[(number >> (18 - 6 * at)) as usize & 63];
+            out.push(if at <= three.len() { char::from(digit) } else { '=' });
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::super::local::{LocalFiles, SystemFiles};
+    use super::*;
+
+    fn job(path: &Path, content: &[u8]) -> UploadJob {
+        std::fs::write(path, content).unwrap();
+        let (length, blake3) = (content.len() as u64, Blake3::of(content));
+        UploadJob { key: String::new(), path: path.to_owned(), length, blake3, resume: None }
+    }
+
+    async fn digests(path: &Path) {
+        let begin = |job: &UploadJob, part_bytes| {
+            Reading::begin(SystemFiles.open(&job.path).unwrap(), job, part_bytes)
+        };
+        let empty = begin(&job(path, b""), 5).unwrap();
+        assert!(empty.whole().await.unwrap().is_object("\"d41d8cd98f00b204e9800998ecf8427e\""));
+        assert_eq!(base64(&empty.part(1).await.unwrap()), "1B2M2Y8AsgTpgAmY7PhCfg==");
+        assert_eq!(empty.part(2).await.unwrap_err().code(), "local_damaged");
+        // md5 of "hello" and of " wor", "ld" by md5sum(1).
+        let mut hello = job(path, b"hello world");
+        let three = begin(&hello, 5).unwrap();
+        assert!(three.is_part(1, "5d41402abc4b2a76b9719d911017c592").await.unwrap());
+        assert!(!three.is_part(2, "5d41402abc4b2a76b9719d911017c592").await.unwrap());
+        assert!(three.is_part(4, "").await.is_err());
+        let three = three.whole().await.unwrap();
+        assert!(three.is_object(&format!("\"{}\"", three.of_parts())) && three.of_parts().ends_with("-3"));
+        let whole = begin(&hello, 11).unwrap().whole().await.unwrap();
+        assert!(whole.is_object("5eb63bbbe01eeed093cb22bb8f5acdc3"));
+        whole.check(&hello).unwrap();
+        hello.blake3 = Blake3::of(b"hello word");
+        assert_eq!(whole.check(&hello).unwrap_err().code(), "local_damaged");
+        hello.length += 1;
+        assert_eq!(begin(&hello, 5).unwrap_err().code(), "local_damaged");
+    }
+
+    #[tokio::test]
+    async fn known_digests() {
+        let dir = tempfile::tempdir().unwrap();
+        digests(&dir.path().join("f")).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn known_digests_beside_everything_else() {
+        let dir = tempfile::tempdir().unwrap();
+        digests(&dir.path().join("f")).await;
+    }
+}

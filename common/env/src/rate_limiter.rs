@@ -1,0 +1,137 @@
+//! A limit on bytes per second, shared by the tasks that hold a clone of it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+/// How much unused time is saved up. It absorbs late wake-ups, which would otherwise lower the rate.
+const BURST: Duration = Duration::from_millis(90);
+
+/// A limit on bytes per second, on tokio's clock. Clones share the budget, and callers are served in order of arrival.
+#[derive(Clone, Debug)]
+pub struct RateLimiter {
+    shared: Arc<Shared>,
+    max_wait: Option<Duration>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    state: Mutex<State>,
+    rate_changed: Notify,
+}
+
+#[derive(Debug)]
+struct State {
+    /// 0 means no limit.
+    bytes_per_second: u64,
+    /// When all bytes reserved so far are due. `None` before the first reservation at the current rate.
+    reserved_until: Option<Instant>,
+}
+
+impl RateLimiter {
+    /// Returns a limiter that admits `bytes_per_second`; 0 means no limit.
+    pub fn new(bytes_per_second: u64) -> Self {
+        let state = Mutex::new(State { bytes_per_second, reserved_until: None });
+        Self { shared: Arc::new(Shared { state, rate_changed: Notify::new() }), max_wait: None }
+    }
+
+    /// Caps each wait at `max_wait`, even if the rate is exceeded, for streams whose peer times out on silence.
+    pub fn with_max_wait(self, max_wait: Duration) -> Self {
+        Self { max_wait: Some(max_wait), ..self }
+    }
+
+    /// Changes the rate, also for callers that are already waiting; 0 means no limit.
+    pub fn set_rate(&self, bytes_per_second: u64) {
+        let mut state = self.shared.state.lock();
+        if state.bytes_per_second != bytes_per_second {
+            *state = State { bytes_per_second, reserved_until: None };
+            self.shared.rate_changed.notify_waiters();
+        }
+    }
+
+    /// Waits until `bytes` more bytes fit the rate.
+    pub async fn acquire(&self, bytes: u64) {
+        loop {
+            // Created before the reservation, so that no change of the rate is missed.
+            let rate_changed = self.shared.rate_changed.notified();
+            let Some(due) = self.reserve(bytes) else { return };
+            tokio::select! {
+                biased;
+                () = sleep_until(due) => return,
+                () = rate_changed => {}
+            }
+        }
+    }
+
+    /// Returns a chunk size of at most `max_bytes` that takes several chunks a second, so that the rate is even.
+    pub fn chunk_bytes(&self, max_bytes: usize) -> usize {
+        match self.shared.state.lock().bytes_per_second {
+            0 => max_bytes,
+            rate => usize::try_from(rate / 16).unwrap_or(max_bytes).max(1024).min(max_bytes),
+        }
+    }
+
+    /// Reserves time for `bytes` and returns when it ends, or `None` if there is no limit.
+    fn reserve(&self, bytes: u64) -> Option<Instant> {
+        let mut state = self.shared.state.lock();
+        if state.bytes_per_second == 0 {
+            return None;
+        }
+        let now = Instant::now();
+        let earliest = now.checked_sub(BURST).unwrap_or(now);
+        let start = state.reserved_until.map_or(now, |until| until.max(earliest));
+        let due = start + Duration::from_secs_f64(bytes as f64 / state.bytes_per_second as f64);
+        let due = self.max_wait.map_or(due, |max_wait| due.min(now + max_wait));
+        state.reserved_until = Some(due);
+        Some(due)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn clones_share_the_rate_and_idle_time_is_not_saved_up() {
+        let (limiter, began) = (RateLimiter::new(1_000_000), Instant::now());
+        let mut tasks = tokio::task::JoinSet::new();
+        for limiter in vec![limiter.clone(); 4] {
+            tasks.spawn(async move {
+                for _ in 0..100 {
+                    limiter.acquire(10_000).await;
+                }
+            });
+        }
+        tasks.join_all().await;
+        let seconds = began.elapsed().as_secs_f64();
+        assert!((3.9..4.1).contains(&seconds), "4 MB at 1 MB/s took {seconds} s");
+
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let began = Instant::now();
+        limiter.acquire(1_000_000).await;
+        assert!(began.elapsed() >= Duration::from_millis(900), "an idle minute was saved up");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_rate_applies_to_a_caller_that_is_waiting() {
+        for (new_rate, expected_seconds) in [(0, 1), (500, 3)] {
+            let (limiter, began) = (RateLimiter::new(1), Instant::now());
+            let raise = async {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                limiter.set_rate(new_rate);
+            };
+            tokio::join!(limiter.acquire(1000), raise);
+            assert_eq!(began.elapsed().as_secs(), expected_seconds);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_wait_exceeds_the_cap() {
+        let (limiter, began) = (RateLimiter::new(1).with_max_wait(Duration::from_secs(3)), Instant::now());
+        tokio::join!(limiter.acquire(1 << 20), limiter.acquire(1 << 20));
+        assert_eq!(began.elapsed().as_secs(), 3);
+    }
+}

@@ -1,0 +1,94 @@
+//! Changes between what is durable and what is seen, of one file and of one directory.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use flotilla_env::Random;
+
+use super::image::Entry;
+use crate::dice::Dice;
+
+/// A change of a file's bytes.
+#[derive(Clone, Debug)]
+pub(super) enum Change {
+    Write { offset: usize, bytes: Arc<Vec<u8>> },
+    Length(usize),
+}
+
+impl Change {
+    pub fn apply(&self, file: &mut Arc<Vec<u8>>) {
+        match self {
+            // Most files are written in one piece: what is seen of them and what is durable are the same bytes.
+            Self::Write { offset: 0, bytes } if file.is_empty() => *file = bytes.clone(),
+            Self::Write { offset, bytes } => {
+                let file = Arc::make_mut(file);
+                file.resize(file.len().max(*offset), 0);
+                // Some replace others, the rest comes behind the end.
+                let within = bytes.len().min(file.len() - offset);
+                file[*offset..offset + within].copy_from_slice(&bytes[..within]);
+                file.extend_from_slice(&bytes[within..]);
+            }
+            Self::Length(length) => Arc::make_mut(file).resize(*length, 0),
+        }
+    }
+
+    /// A part of it, as a power cut in the middle of it leaves.
+    pub fn torn(&self, dice: &Dice) -> Option<Self> {
+        let Self::Write { offset, bytes } = self else { return None };
+        let kept = usize::try_from(dice.below(bytes.len() as u64)).ok()?;
+        let mut bytes = bytes.to_vec();
+        match dice.permille(500) {
+            true => bytes.truncate(kept),
+            // The file has grown already, the bytes have not arrived.
+            false => bytes[kept..].fill(0),
+        }
+        Some(Self::Write { offset: *offset, bytes: Arc::new(bytes) })
+    }
+}
+
+/// A file's bytes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Content {
+    pub durable: Arc<Vec<u8>>,
+    pub now: Arc<Vec<u8>>,
+    pub unsynced: Vec<Change>,
+}
+
+/// A change of a directory's names.
+#[derive(Clone, Debug)]
+pub(super) enum NameChange {
+    Put(String, Entry),
+    Remove(String),
+    Rename(String, String),
+}
+
+impl NameChange {
+    pub fn apply(&self, names: &mut BTreeMap<String, Entry>) {
+        match self {
+            Self::Put(name, entry) => drop(names.insert(name.clone(), *entry)),
+            Self::Remove(name) => drop(names.remove(name)),
+            Self::Rename(from, to) => {
+                if let Some(entry) = names.remove(from) {
+                    names.insert(to.clone(), entry);
+                }
+            }
+        }
+    }
+}
+
+/// A directory's names.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Names {
+    pub durable: BTreeMap<String, Entry>,
+    pub now: BTreeMap<String, Entry>,
+    pub unsynced: Vec<NameChange>,
+}
+
+/// How many of `count` changes are kept: often all, often none, else any number.
+pub(super) fn prefix(count: usize, dice: &Dice) -> usize {
+    match dice.below(4) {
+        0 => count,
+        1 => 0,
+        _ => usize::try_from(dice.below(count as u64 + 1)).unwrap_or(count),
+    }
+}
