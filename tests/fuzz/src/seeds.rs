@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use flotilla_cloud_migration::command as migrate;
-use flotilla_cloud_migration::{self as migration, File, Freeze, Record, dump};
+use flotilla_cloud_migration::{self as migration, File, Freeze, Record};
+use flotilla_dump as dump;
 use flotilla_proto::raft_v1 as raft;
 use flotilla_proto::{ctrl_v1, kv_v1};
 use flotilla_shardctrler::api::command as ctrl;

@@ -99,7 +99,7 @@ pub struct Night {
 pub fn index(night: &Night) -> String {
     let planted = section("Planted bugs", "planted", night.planted.as_ref());
     let bugs = section("Bugs found", "bugs", night.bugs.as_ref());
-    let body = [header(night), figures(night), runs(night), bugs, mutants, marks(night)];
+    let body = [header(night), figures(night), runs(night), bugs, planted, marks(night)];
     document(&night.title, "", &body.concat())
 }
 

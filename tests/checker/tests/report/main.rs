@@ -161,6 +161,6 @@ fn pages_to_look_at() {
     let wanted = ["elected", "moved", "snapshot_installed", "dedup_hits", "upload_resumed"]
         .map(str::to_owned)
         .to_vec();
-    let night = Night { title: "a night of seeds".into(), runs, bugs, mutants, wanted, ..Night::default() };
+    let night = Night { title: "a night of seeds".into(), runs, bugs, planted, wanted, ..Night::default() };
     std::fs::write(dir.join("index.html"), report::index(&night)).expect("the index");
 }

@@ -13,7 +13,8 @@ use flotilla_raft_store::{
 };
 use flotilla_types::engine::Reader;
 use flotilla_types::{
-    ClusterId, ConfigNum, EngineError, GroupId, Machine, MemberId, NodeId, Txn, Wire, WireError, WriteBatch,
+    ClusterId, ConfigNum, EngineError, GroupId, MemberId, NodeId, StateMachine, Txn, Wire, WireError,
+    WriteBatch,
 };
 
 use super::{DiskFaults, SimDisk, Target};
@@ -36,7 +37,7 @@ impl Wire for Word {
     }
 }
 
-impl Machine for Words {
+impl StateMachine for Words {
     type Options = ();
     type Command = Word;
     type Response = Word;
