@@ -1,24 +1,20 @@
-//! What can be typed: the commands, and the flags that all of them share.
+//! The command line of `flotilla`.
 
-use std::time::Duration;
+use std::ffi::OsString;
 
 use clap::{Parser, Subcommand};
 
-use crate::bench::BenchArgs;
-use crate::chaos::ChaosArgs;
+use crate::Common;
 use crate::check::CheckArgs;
 use crate::ctl::CtlArgs;
 use crate::data::{CasArgs, GetArgs, KeyArgs, PutArgs, ScanArgs, WriteArgs};
 use crate::down::DownArgs;
-use crate::endpoints::{self, Endpoints};
 use crate::export::ExportArgs;
 use crate::import::ImportArgs;
 use crate::migration::MigrationArgs;
 use crate::migration::store::StoreArgs;
 use crate::node::NodeArgs;
-use crate::report::ReportArgs;
 use crate::up::UpArgs;
-use crate::{duration, endpoints::DEFAULT_ENDPOINTS};
 
 const AFTER: &str = "\
 Exit codes:
@@ -28,7 +24,9 @@ Exit codes:
   3  nobody answered, or not before the deadline (--timeout); the outcome of a write may be unknown, and then is said to be
 
 With --json, keys and values that are UTF-8 stand in \"key\" and \"value\", others in \"key_hex\" and \"value_hex\" (lower-case
-hexadecimal digits, two for each byte).";
+hexadecimal digits, two for each byte).
+
+Benchmarks, chaos runs, history checks and reports are in a second program, flotilla-lab (make lab).";
 
 /// A distributed key-value store: starts clusters, reads and writes, administers.
 #[derive(Parser, Debug)]
@@ -40,21 +38,6 @@ pub struct Args {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
-}
-
-/// Flags that every command takes.
-#[derive(clap::Args, Clone, Debug)]
-pub struct Common {
-    /// gRPC addresses of nodes of the cluster, separated by commas; a bare port has the host before it. Any one that
-    /// answers will do
-    #[arg(long, global = true, env = "FLOTILLA_ENDPOINTS", default_value = DEFAULT_ENDPOINTS, value_parser = endpoints::parse)]
-    pub endpoints: Endpoints,
-    /// How long one operation may take, retries included: 10, 10s, 500ms, 2m
-    #[arg(long, global = true, env = "FLOTILLA_TIMEOUT", default_value = "10s", value_parser = duration::parse)]
-    pub timeout: Duration,
-    /// Print JSON instead of text and tables
-    #[arg(long, global = true)]
-    pub json: bool,
 }
 
 /// The commands.
@@ -90,12 +73,21 @@ pub enum Command {
     MigrationStore(Box<StoreArgs>),
     /// Say what is healthy, what is not and why, and what is moving or stuck
     Status,
-    /// Compare the replicas of each group and the shards of all groups, or judge a recorded run (--history)
+    /// Compare the replicas of each group and the shards of all groups
     Check(CheckArgs),
-    /// Measure this cluster, or its peers beside it: throughput, latencies, pauses of moves
-    Bench(Box<BenchArgs>),
-    /// Put a cluster of real processes on this machine through faults, and judge it
-    Chaos(ChaosArgs),
-    /// Make pages to look at of recorded runs
-    Report(ReportArgs),
+    #[command(hide = true)]
+    Bench(LabArgs),
+    #[command(hide = true)]
+    Chaos(LabArgs),
+    #[command(hide = true)]
+    Report(LabArgs),
+}
+
+/// The arguments of a command that belongs to `flotilla-lab`. Anything is accepted, including `--help`, so
+/// that the user is always told where the command is.
+#[derive(clap::Args, Debug)]
+#[command(disable_help_flag = true)]
+pub struct LabArgs {
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    ignored: Vec<OsString>,
 }

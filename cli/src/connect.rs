@@ -6,7 +6,7 @@ use anyhow::Result;
 use flotilla_client::{Client, ClientOptions};
 use flotilla_env::Environment;
 
-use crate::args::Common;
+use crate::Common;
 use crate::exit;
 
 /// What a single operation gets at least, however long connecting took.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use flotilla_client::{Cas, Expected, ScanOptions, ScanRange, Versioned, Written};
 use serde_json::{Map, Value, json};
 
-use crate::args::Common;
+use crate::Common;
 use crate::output::{self, put_bytes, shown};
 use crate::{connect, duration, escape, exit, value};
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use serde_json::json;
 
-use crate::args::Common;
+use crate::Common;
 use crate::cluster_dir::ClusterDir;
 use crate::{output, process, stop};
 

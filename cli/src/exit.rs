@@ -48,6 +48,13 @@ pub fn misuse(message: impl Into<String>) -> anyhow::Error {
     Failure { code: Code::Misuse, message: message.into() }.into()
 }
 
+/// `command` belongs to `flotilla-lab`: exit code 2.
+pub(crate) fn in_lab(command: &str) -> anyhow::Error {
+    misuse(format!(
+        "this command is in a second program: build it with `make lab`, then run `flotilla-lab {command}`"
+    ))
+}
+
 /// Nobody answered in time: exit code 3.
 pub fn unreachable(message: impl Into<String>) -> anyhow::Error {
     Failure { code: Code::Unreachable, message: message.into() }.into()

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use flotilla_client::{Client, ScanOptions, ScanRange};
 use serde_json::json;
 
-use crate::args::Common;
+use crate::Common;
 use crate::output::{self, StdoutError};
 use crate::progress::Progress;
 use crate::{connect, duration, escape, exit, probe, status, table};

@@ -13,7 +13,7 @@ use flotilla_client::{Client, ClientError};
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::args::Common;
+use crate::Common;
 use crate::lines::{Line, Lines};
 use crate::progress::Progress;
 use crate::{connect, duration, exit, output, table};

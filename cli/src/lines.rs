@@ -8,8 +8,7 @@ use bytes::Bytes;
 use flotilla_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 
-// Not `crate`: the fuzz targets include this file.
-use super::escape::{self, EscapeError};
+use crate::escape::{self, EscapeError};
 
 /// The longest line: every byte of key and value escaped, the tab and the newline.
 const LINE_BYTES_MAX: u64 = 4 * (KEY_BYTES_MAX as u64 + VALUE_BYTES_MAX as u64) + 2;

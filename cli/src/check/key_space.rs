@@ -2,15 +2,15 @@
 //!
 //! While shards move this is not so, and rightly. So it is asked again and again, and the last answer counts.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Result;
-use flotilla_checker::invariants::key_space;
-use flotilla_checker::record::{ReplicaView, ShardView, View};
-use flotilla_proto::kv_v1::{ReplicaStatus, ShardPhase, ShardStatus};
+use flotilla_proto::kv_v1::{ReplicaStatus, ShardPhase};
 
-use crate::args::Common;
+use crate::Common;
 use crate::probe;
+use crate::status::phase_name;
 
 /// How often it is asked.
 const ATTEMPTS: u32 = 20;
@@ -36,47 +36,52 @@ fn judge(view: &probe::View) -> Vec<String> {
             "no replica of the controller answers, so the owners of shards are not known".to_owned(),
         ];
     };
-    let views: Vec<View> = view.nodes.iter().map(of_node).collect();
-    key_space::check(&views, &config.shards)
-}
-
-fn of_node(seen: &probe::Seen) -> View {
-    let replicas = seen.status.as_ref().ok().map(|status| status.replicas.iter().map(replica).collect());
-    View { at_ns: 0, node: seen.node, replicas }
-}
-
-fn replica(status: &ReplicaStatus) -> ReplicaView {
-    let group = status.group.clone().unwrap_or_default();
-    ReplicaView {
-        gid: status.gid,
-        incarnation: status.incarnation,
-        member: status.member,
-        role: status.role.clone(),
-        term: status.term,
-        config: group.config,
-        shards: group.shards.iter().map(shard).collect(),
-        debts: group.debts,
-        ..ReplicaView::default()
+    let mut found = Vec::new();
+    let mut served: BTreeMap<u32, BTreeSet<u64>> = BTreeMap::new();
+    for (gid, leader) in leaders(view) {
+        let Some(group) = &leader.group else {
+            found.push(format!("the leader of group {gid} did not report its shards"));
+            continue;
+        };
+        if group.debts > 0 {
+            found.push(format!("group {gid} still owes {} deletions", group.debts));
+        }
+        for shard in &group.shards {
+            if shard.phase() == ShardPhase::Serving {
+                served.entry(shard.shard).or_default().insert(gid);
+            } else {
+                let phase = phase_name(shard.phase()).to_lowercase();
+                found.push(format!("group {gid} still has shard {} as {phase}", shard.shard));
+            }
+        }
     }
+    for (shard, owner) in (0..).zip(&config.shards) {
+        let by: Vec<u64> = served.remove(&shard).into_iter().flatten().collect();
+        match (by.as_slice(), owner) {
+            ([], 0) => {}
+            ([one], _) if one == owner => {}
+            ([], _) => found.push(format!("nobody serves shard {shard}, which belongs to group {owner}")),
+            _ => found.push(format!("groups {by:?} serve shard {shard}, which belongs to group {owner}")),
+        }
+    }
+    found.extend(served.keys().map(|shard| format!("shard {shard} is served and does not exist")));
+    found
 }
 
-fn shard(status: &ShardStatus) -> ShardView {
-    let phase = match status.phase() {
-        ShardPhase::Absent => "absent",
-        ShardPhase::Serving => "serving",
-        ShardPhase::Pulling => "pulling",
-        ShardPhase::BePulling => "be_pulling",
-        ShardPhase::Sealed => "sealed",
-        ShardPhase::Gcing => "gcing",
-    };
-    ShardView { shard: status.shard, phase: phase.to_owned(), config: status.config, ..ShardView::default() }
+/// The leader of each shard group. If several replicas claim to lead, the latest incarnation and term wins.
+fn leaders(view: &probe::View) -> BTreeMap<u64, &ReplicaStatus> {
+    let replicas = view.nodes.iter().flat_map(|node| &node.status).flat_map(|status| &status.replicas);
+    let mut claims: Vec<_> =
+        replicas.filter(|replica| replica.gid != 0 && replica.role == "leader").collect();
+    claims.sort_by_key(|replica| (replica.incarnation, replica.term));
+    claims.into_iter().map(|replica| (replica.gid, replica)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use flotilla_proto::ctrl_v1::ShardConfig;
-    use flotilla_proto::kv_v1::{GetStatusResponse, GroupStatus};
+    use flotilla_proto::kv_v1::{GetStatusResponse, GroupStatus, ShardStatus};
 
     fn view(owners: Vec<u64>, shards: Vec<ShardStatus>) -> probe::View {
         let group = Some(GroupStatus { shards, ..GroupStatus::default() });
@@ -105,5 +110,28 @@ mod tests {
         );
         let unknown = probe::View { config: None, ..view(vec![], vec![]) };
         assert!(judge(&unknown)[0].contains("no replica of the controller"));
+    }
+
+    /// Group 1 serves shard 0 in term 0; `other` also claims to be a leader.
+    fn with_leader(other: ReplicaStatus) -> Vec<String> {
+        let mut view = view(vec![1], vec![serving(0)]);
+        let other = ReplicaStatus { role: "leader".into(), ..other };
+        view.nodes[0].status.as_mut().unwrap().replicas.insert(0, other);
+        judge(&view)
+    }
+
+    #[test]
+    fn the_latest_leader_of_every_group_is_checked() {
+        let leader = |gid, group| ReplicaStatus { gid, term: 2, group, ..ReplicaStatus::default() };
+        let group = |shard, debts| {
+            Some(GroupStatus { shards: vec![serving(shard)], debts, ..GroupStatus::default() })
+        };
+        assert_eq!(with_leader(leader(1, group(0, 2))), ["group 1 still owes 2 deletions"]);
+        assert_eq!(
+            with_leader(leader(2, group(0, 0))),
+            ["groups [1, 2] serve shard 0, which belongs to group 1"]
+        );
+        assert_eq!(with_leader(leader(2, group(1, 0))), ["shard 1 is served and does not exist"]);
+        assert_eq!(with_leader(leader(2, None)), ["the leader of group 2 did not report its shards"]);
     }
 }

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::key_space;
-use crate::args::Common;
+use crate::Common;
 use crate::probe::{self, Prober, View};
 use crate::progress::Progress;
 use crate::status::{group_name, groups};

@@ -5,7 +5,7 @@ pub mod replicas;
 mod settings;
 mod settle;
 pub mod show;
-mod spec;
+pub mod spec;
 
 use anyhow::Result;
 use clap::Subcommand;
@@ -14,7 +14,7 @@ use flotilla_proto::ctrl_v1::NewGroup;
 use flotilla_types::{GroupId, NodeId, ShardId};
 use serde_json::json;
 
-use crate::args::Common;
+use crate::Common;
 use crate::{connect, exit, output};
 
 pub use settle::Wait;

@@ -8,7 +8,7 @@ use flotilla_proto::ctrl_v1::{GroupLoad, Move, PlanRebalanceResponse, PlannedMov
 use serde_json::{Value, json};
 
 use super::settle;
-use crate::args::Common;
+use crate::Common;
 use crate::table::{self, size, table};
 use crate::{duration, exit, output};
 

@@ -8,7 +8,7 @@ use flotilla_proto::ctrl_v1::{Directory, GroupRecord, GroupState};
 use flotilla_types::{GroupId, NodeId};
 use serde_json::json;
 
-use crate::args::Common;
+use crate::Common;
 use crate::progress::Progress;
 use crate::{duration, exit, output, probe};
 

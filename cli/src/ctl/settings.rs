@@ -5,7 +5,7 @@ use flotilla_client::Client;
 use flotilla_proto::ctrl_v1::settings::SETTINGS;
 use serde_json::{Value, json};
 
-use crate::args::Common;
+use crate::Common;
 use crate::output;
 use crate::table::{self, table};
 

@@ -7,7 +7,7 @@ use anyhow::Result;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
 use serde_json::json;
 
-use crate::args::Common;
+use crate::Common;
 use crate::progress::Progress;
 use crate::status::{Moving, judge, moving};
 use crate::{duration, exit, output, probe};

@@ -13,7 +13,7 @@ use flotilla_proto::migration_v1::{
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use tonic::{Response, Status};
 
-use crate::args::Common;
+use crate::Common;
 use crate::{duration, exit};
 
 /// One attempt: looking at a target takes its time.

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::ask::Asker;
 use super::reach::{self, ReachArgs};
-use crate::args::Common;
+use crate::Common;
 use crate::{output, table};
 
 /// Arguments of `flotilla migration gc`.

@@ -17,7 +17,7 @@ use flotilla_proto::migration_v1::{
 };
 use serde_json::json;
 
-use crate::args::Common;
+use crate::Common;
 use crate::{exit, output};
 use ask::{Asker, accepted};
 use start::{GoalArgs, StartArgs};

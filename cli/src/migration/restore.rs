@@ -9,7 +9,7 @@ use flotilla_proto::restore_v1::{Progress as Step, RunRequest};
 use serde_json::json;
 
 use super::ask::Asker;
-use crate::args::Common;
+use crate::Common;
 use crate::progress::Progress;
 use crate::{exit, output, table};
 

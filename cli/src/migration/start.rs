@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::ask::{Asker, accepted};
 use super::{show, watch};
-use crate::args::Common;
+use crate::Common;
 use crate::{exit, output, table};
 
 /// Where a migration goes, and how.

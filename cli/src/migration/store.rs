@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::reach;
-use crate::args::Common;
+use crate::Common;
 use crate::node::log;
 use crate::stop::Signals;
 use crate::{duration, output};

@@ -6,7 +6,7 @@ use flotilla_objstore::{BackupError, Verified, VerifyEvents};
 use serde_json::{Value, json};
 
 use super::reach::{self, ReachArgs};
-use crate::args::Common;
+use crate::Common;
 use crate::progress::Progress;
 use crate::{exit, output, table};
 

@@ -7,7 +7,7 @@ use flotilla_proto::migration_v1::{Record, State, WatchRequest, WatchResponse, W
 
 use super::ask::Asker;
 use super::{get, show};
-use crate::args::Common;
+use crate::Common;
 use crate::progress::Progress;
 use crate::{exit, output, table};
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use flotilla_proto::kv_v1::ShardPhase;
 
-use crate::args::Common;
+use crate::Common;
 use crate::{exit, output, probe};
 
 pub use health::{Health, group_name, groups, judge};

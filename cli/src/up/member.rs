@@ -59,7 +59,7 @@ fn words(status: ExitStatus) -> String {
 }
 
 /// Starts every node that does not run. All ports are looked at before the first one is started.
-pub async fn start_all(dir: &ClusterDir) -> Result<Vec<Member>> {
+pub async fn start_all(dir: &ClusterDir, program: &Path) -> Result<Vec<Member>> {
     let base = dir.record.base_port;
     let running: Vec<_> = dir.nodes().map(|node| (node, process::running(&dir.node(node)))).collect();
     for (node, _) in running.iter().filter(|(_, process)| process.is_none()) {
@@ -67,26 +67,26 @@ pub async fn start_all(dir: &ClusterDir) -> Result<Vec<Member>> {
     }
     let member = |(node, process): (u32, Option<Process>)| match process {
         Some(process) => Ok(Member { node, ports: ports::of(base, node), process, child: None }),
-        None => start(dir, node),
+        None => start(dir, program, node),
     };
     running.into_iter().map(member).collect()
 }
 
-fn start(dir: &ClusterDir, node: u32) -> Result<Member> {
+fn start(dir: &ClusterDir, program: &Path, node: u32) -> Result<Member> {
     let node_dir = dir.node(node);
     let ports = ports::of(dir.record.base_port, node);
     fs::create_dir_all(&node_dir).with_context(|| format!("cannot create {}", node_dir.display()))?;
     let data = process::data_dir(&node_dir);
-    let child =
-        command(dir, node, &ports, &data)?.spawn().with_context(|| format!("cannot start node {node}"))?;
+    let child = command(dir, program, node, &ports, &data)?
+        .spawn()
+        .with_context(|| format!("cannot start node {node}"))?;
     let process = Process::new(child.id(), data);
     process::remember(&node_dir, child.id())?;
     Ok(Member { node, ports, process, child: Some(child) })
 }
 
-fn command(dir: &ClusterDir, node: u32, ports: &Ports, data: &Path) -> Result<Command> {
+fn command(dir: &ClusterDir, program: &Path, node: u32, ports: &Ports, data: &Path) -> Result<Command> {
     let record = &dir.record;
-    let program = std::env::current_exe().context("cannot find the path of this program")?;
     let log = log_file(&dir.node(node));
     let open = || {
         let file = OpenOptions::new().create(true).append(true).open(&log);

@@ -15,12 +15,12 @@ mod ready;
 mod watch;
 mod welcome;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
-use crate::args::Common;
+use crate::Common;
 use crate::cluster_dir::{ClusterDir, Stage};
 use crate::duration;
 use crate::stop;
@@ -61,8 +61,9 @@ pub struct UpArgs {
 /// `flotilla up`.
 pub async fn run(common: &Common, args: UpArgs) -> Result<()> {
     let mut signals = stop::Signals::listen()?;
+    let program = std::env::current_exe().context("cannot find the path of this program")?;
     let (mut dir, lock) = create::open(&args).await?;
-    let mut members = member::start_all(&dir).await?;
+    let mut members = member::start_all(&dir, &program).await?;
     let waiting = Box::pin(ready::wait(&mut dir, &mut members, args.ready_timeout));
     let interrupted = tokio::select! {
         ready = waiting => ready.map(|()| None),
@@ -87,9 +88,10 @@ pub async fn run(common: &Common, args: UpArgs) -> Result<()> {
     if args.detach { Ok(()) } else { watch::run(&dir, members, signals).await }
 }
 
-/// Starts the nodes of a cluster that do not run, without waiting for them.
-pub async fn start_missing(dir: &ClusterDir) -> Result<()> {
-    member::start_all(dir).await.map(drop)
+/// Starts the nodes of a cluster that are not running, with the `flotilla` binary at `program`. Does not wait
+/// for them.
+pub async fn start_missing(dir: &ClusterDir, program: &Path) -> Result<()> {
+    member::start_all(dir, program).await.map(drop)
 }
 
 /// Stops what this call started.

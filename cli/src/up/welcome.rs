@@ -6,7 +6,7 @@ use anyhow::Result;
 use serde_json::json;
 
 use super::member::{Member, log_file};
-use crate::args::Common;
+use crate::Common;
 use crate::cluster_dir::ClusterDir;
 use crate::endpoints::{self, DEFAULT_ENDPOINTS};
 use crate::output;

@@ -9,7 +9,7 @@ use crate::report::Report;
 use crate::target::Target;
 
 /// Between these lines of a page stands what was measured; the rest is people's.
-const BEGIN: &str = "<!-- measured: begin (flotilla bench matrix writes from here on) -->";
+const BEGIN: &str = "<!-- measured: begin (flotilla-lab bench matrix writes from here on) -->";
 const END: &str = "<!-- measured: end -->";
 
 /// Everything that a page tells.

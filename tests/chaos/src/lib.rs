@@ -134,7 +134,7 @@ impl Options {
         let rate = (self.rate != RATE).then(|| format!(" --rate {}", self.rate));
         let more: String = more.iter().filter(|(given, _)| *given).map(|(_, flag)| *flag).collect();
         format!(
-            "flotilla chaos --seed {} --seconds {} --nodes {} --groups {} --clients {} --faults {faults}{more}{}{}",
+            "flotilla-lab chaos --seed {} --seconds {} --nodes {} --groups {} --clients {} --faults {faults}{more}{}{}",
             self.seed,
             self.length.as_secs(),
             self.nodes,

@@ -1,4 +1,4 @@
-//! `flotilla bench` against a real cluster: what scripts lean on is there, figures fit together, and what was
+//! `flotilla-lab bench` against a real cluster: what scripts lean on is there, figures fit together, and what was
 //! acknowledged is checked, also while a leader is killed.
 
 use std::sync::Arc;
@@ -21,7 +21,7 @@ async fn cluster() -> Arc<Cluster> {
 async fn bench(cluster: &Cluster, more: &[&str]) -> Value {
     let few = ["--json", "--keys", "200", "--value-size", "64", "--warm-up", "200ms", "--clients", "8"];
     let arguments = [&["bench"], &few[..], more].concat();
-    cluster.flotilla(&arguments).await.expect(0, &[]).json()
+    cluster.lab(&arguments).await.expect(0, &[]).json()
 }
 
 fn number(report: &Value, field: &str) -> f64 {
@@ -72,7 +72,7 @@ async fn moves_are_measured() {
     let cluster = cluster().await;
     let arguments = ["bench", "move", "--json", "--moves", "2", "--shard-bytes", "2000000", "--peace", "1s"];
     let rates = ["--rate", "100", "--other-rate", "100"];
-    let report = cluster.flotilla(&[&arguments[..], &rates].concat()).await.expect(0, &[]).json();
+    let report = cluster.lab(&[&arguments[..], &rates].concat()).await.expect(0, &[]).json();
     assert_eq!((number(&report, "moves"), number(&report, "bytes")), (2.0, 4_000_000.0), "{report}");
     let positive = ["mb_per_s", "pause_p50_ms", "pause_max_ms", "other_gap_max_ms", "baseline_gap_max_ms"];
     assert!(positive.iter().all(|field| number(&report, field) > 0.0), "{report}");
@@ -88,7 +88,7 @@ async fn moves_are_measured() {
 async fn idle_moves_are_measured_and_their_rows_read_back() {
     let cluster = cluster().await;
     let arguments = ["bench", "move", "--idle", "--moves", "2", "--shard-bytes", "819200", "--peace", "10ms"];
-    let run = async |more| cluster.flotilla(&[&arguments[..], &[more]].concat()).await;
+    let run = async |more| cluster.lab(&[&arguments[..], &[more]].concat()).await;
     let report = run("--json").await.expect(0, &[]).json();
     assert_eq!((number(&report, "bytes"), number(&report, "checks")), (1_638_400.0, 100.0), "{report}");
     assert!(number(&report, "mb_per_s") > 0.0 && number(&report, "memory_mib") >= 0.0, "{report}");
@@ -108,7 +108,7 @@ async fn restarts_are_measured() {
     let endpoints = [1, 2, 3].map(|node| format!("127.0.0.1:{}", base + node)).join(",");
     let place = ["bench", "restart", "--endpoints", &endpoints, "--dir", dir.to_str().expect("UTF-8")];
     let what = ["--json", "--writers", "1", "--transfers", "2", "--rounds", "1", "--kills", "1"];
-    let report = binary::run(&[&place[..], &what].concat()).await.expect(0, &[]).json();
+    let report = binary::lab(&[&place[..], &what].concat()).await.expect(0, &[]).json();
     for (event, count) in [("baseline", 6.0), ("transfer", 2.0), ("restart", 3.0), ("kill", 1.0)] {
         let gaps = ["gap_p50_ms", "gap_max_ms"].map(|field| number(&report[event], field));
         assert!(number(&report[event], "count") == count && gaps[0] > 0.0 && gaps.is_sorted(), "{report}");

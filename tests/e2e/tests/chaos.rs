@@ -1,20 +1,16 @@
-//! `flotilla chaos`, shortly: the harness works, the cluster holds, nothing stays. Most of it needs nothing of the machine; what needs
+//! `flotilla-lab chaos`, shortly: the harness works, the cluster holds, nothing stays. Most of it needs nothing of the machine; what needs
 //! root is in [`namespaces`].
 
 #[path = "chaos/namespaces.rs"]
 mod namespaces;
 #[path = "chaos/remains.rs"]
 mod remains;
-#[path = "../../../cloud-migration/objstore/tests/common/seaweed.rs"]
-#[allow(dead_code, clippy::unwrap_used, reason = "the server is another room's, and so is its style")]
-mod seaweed;
 
 use std::fs;
 use std::path::Path;
-use std::process::Stdio;
 
-use flotilla_e2e::cluster::binary::{Run, run, run_in};
-use seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
+use flotilla_e2e::cluster::binary::{Run, lab, lab_in};
+use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
 use tokio::sync::Mutex;
 
 /// One at a time: a cluster that shares its two cores with another is slow to heal. And whoever starts cleans up after runs that
@@ -38,7 +34,7 @@ async fn chaos_in(dir: &Path, more: &[&[&str]], variables: &[(&str, &str)]) -> R
     let common = ["--json", "chaos", "--dir", &dir];
     let all = [&common[..], &more.concat()].concat();
     let _turn = TURN.lock().await;
-    run_in(&all, Stdio::null(), variables).await
+    lab_in(&all, variables).await
 }
 
 /// What the run left in its folder.
@@ -103,17 +99,17 @@ async fn what_is_wrong_fails_the_run_and_stays_to_be_looked_at() {
     // Judged again, with and without what was wrong.
     let file = dir.path().join("again.jsonl").display().to_string();
     fs::write(&file, &record).expect("a new file");
-    run(&["check", "--history", &file]).await.expect(1, &["NOT everything holds", "floor"]);
+    lab(&["check", "--history", &file]).await.expect(1, &["NOT everything holds", "floor"]);
     let good = record.split_inclusive('\n').filter(|line| !line.contains("\"line\":\"violation\""));
     fs::write(&file, good.collect::<String>()).expect("a new file");
-    run(&["check", "--history", &file]).await.expect(0, &["everything holds"]);
+    lab(&["check", "--history", &file]).await.expect(0, &["everything holds"]);
 }
 
 #[tokio::test]
 async fn misuse_is_told_before_anything_is_started() {
     let _turn = TURN.lock().await;
-    run(&["chaos", "--faults", "kil,nonsense"]).await.expect(2, &["nonsense", "rolling_restart"]);
-    run(&["chaos", "--nodes", "2"]).await.expect(2, &["--nodes"]);
-    run(&["chaos", "--migrations", "dumps"]).await.expect(2, &["--migrations", "AWS_ENDPOINT_URL"]);
-    run(&["chaos", "--list"]).await.expect(0, &["power_loss", "this machine"]);
+    lab(&["chaos", "--faults", "kil,nonsense"]).await.expect(2, &["nonsense", "rolling_restart"]);
+    lab(&["chaos", "--nodes", "2"]).await.expect(2, &["--nodes"]);
+    lab(&["chaos", "--migrations", "dumps"]).await.expect(2, &["--migrations", "AWS_ENDPOINT_URL"]);
+    lab(&["chaos", "--list"]).await.expect(0, &["power_loss", "this machine"]);
 }

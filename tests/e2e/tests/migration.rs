@@ -4,10 +4,6 @@
 //! Not checked here: what the files hold (`flotilla migration verify --deep` does, and is itself tested in `backup/tests`), and
 //! faults of single requests to the store (`backup/tests/upload.rs`).
 
-#[path = "../../../cloud-migration/objstore/tests/common/seaweed.rs"]
-#[allow(dead_code, clippy::unwrap_used, reason = "the server is another room's, and so is its style")]
-mod seaweed;
-
 #[path = "migration/bench.rs"]
 mod bench;
 #[path = "migration/cut.rs"]

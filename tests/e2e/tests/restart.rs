@@ -1,5 +1,5 @@
 //! Scenario F20: nodes are restarted one after the other under load. Nothing acknowledged is lost, nothing is refused, and every leader hands
-//! over before it goes. (How long clients wait is measured by `flotilla bench restart`: on a machine that runs tests it says little.)
+//! over before it goes. (How long clients wait is measured by `flotilla-lab bench restart`: on a machine that runs tests it says little.)
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

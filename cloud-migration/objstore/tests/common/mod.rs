@@ -5,7 +5,7 @@
 
 pub mod fake;
 pub mod proxy;
-pub mod seaweed;
+pub use flotilla_test_support::seaweed;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The `flotilla` binary under test, and what one run of it said.
+//! Runs the binaries under test, `flotilla` and `flotilla-lab`, and captures their output.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -6,14 +6,27 @@ use std::process::{Command, Stdio};
 
 use tokio::process::Command as AsyncCommand;
 
-/// The binary next to the running test: `target/<profile>/deps/<test>` lies one folder below it.
+/// The path of `flotilla`.
 pub fn flotilla() -> PathBuf {
+    built("flotilla")
+}
+
+/// The path of `flotilla-lab`.
+pub fn flotilla_lab() -> PathBuf {
+    built("flotilla-lab")
+}
+
+/// A binary of the same profile as the running test, which is in `target/<profile>/deps`.
+///
+/// Cargo cannot make this crate depend on a binary. `cargo test --workspace` builds both because their packages
+/// have integration tests; `cargo test -p flotilla-e2e` uses whatever was built last.
+fn built(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a running test knows its own path");
     let profile = test.parent().and_then(Path::parent).expect("tests lie in target/<profile>/deps");
-    let path = profile.join("flotilla");
+    let path = profile.join(name);
     assert!(
         path.is_file(),
-        "{} is not there. Build it: cargo build --release -p flotilla-cli (make test builds it, too)",
+        "{} does not exist. Run the tests with `cargo test --workspace`, which builds it",
         path.display()
     );
     path
@@ -90,10 +103,29 @@ pub async fn run_with<S: AsRef<OsStr>>(arguments: &[S], stdin: Stdio) -> Run {
 
 /// The same, with these variables in its environment.
 pub async fn run_in<S: AsRef<OsStr>>(arguments: &[S], stdin: Stdio, variables: &[(&str, &str)]) -> Run {
+    run_program(&flotilla(), arguments, stdin, variables).await
+}
+
+/// Runs `flotilla-lab` with these arguments, nothing on standard input, and no settings from outside.
+pub async fn lab<S: AsRef<OsStr>>(arguments: &[S]) -> Run {
+    lab_in(arguments, &[]).await
+}
+
+/// Like [`lab`], with these environment variables.
+pub async fn lab_in<S: AsRef<OsStr>>(arguments: &[S], variables: &[(&str, &str)]) -> Run {
+    run_program(&flotilla_lab(), arguments, Stdio::null(), variables).await
+}
+
+async fn run_program<S: AsRef<OsStr>>(
+    program: &Path,
+    arguments: &[S],
+    stdin: Stdio,
+    variables: &[(&str, &str)],
+) -> Run {
     let words: Vec<_> = arguments.iter().map(|word| word.as_ref().to_string_lossy().into_owned()).collect();
     // Long values make unreadable messages.
     let words: Vec<String> = words.into_iter().map(|word| word.chars().take(60).collect()).collect();
-    let mut command = AsyncCommand::new(flotilla());
+    let mut command = AsyncCommand::new(program);
     command.args(arguments).stdin(stdin).kill_on_drop(true);
     for name in outside_settings() {
         command.env_remove(name);
@@ -101,7 +133,7 @@ pub async fn run_in<S: AsRef<OsStr>>(arguments: &[S], stdin: Stdio, variables: &
     command.envs(variables.iter().copied());
     let output = command.output().await.expect("the binary can be started");
     Run {
-        line: format!("flotilla {}", words.join(" ")),
+        line: format!("{} {}", program.display(), words.join(" ")),
         code: output.status.code().unwrap_or(-1),
         out: String::from_utf8_lossy(&output.stdout).into_owned(),
         err: String::from_utf8_lossy(&output.stderr).into_owned(),

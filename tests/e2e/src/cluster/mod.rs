@@ -124,6 +124,12 @@ impl Cluster {
         binary::run(&all).await
     }
 
+    /// Runs `flotilla-lab` with this cluster's endpoints and a generous timeout.
+    pub async fn lab(&self, arguments: &[&str]) -> Run {
+        let endpoints = self.endpoints().join(",");
+        binary::lab(&[&["--endpoints", &endpoints, "--timeout", "60s"], arguments].concat()).await
+    }
+
     /// What every running node says of itself now. Asked directly, also where proxies stand before the nodes.
     pub async fn view(&self) -> View {
         let running = self.nodes.iter().filter(|(_, process)| process.is_running());

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::Duration;
 
-use flotilla_e2e::cluster::binary::{flotilla, run};
+use flotilla_e2e::cluster::binary::{flotilla_lab, lab};
 use flotilla_e2e::cluster::eventually;
 use flotilla_e2e::did_not_run;
 use rustix::process::{Pid, Signal, kill_process};
@@ -31,7 +31,7 @@ const GONE_MAX: Duration = Duration::from_secs(10);
 /// What `chaos --list` says: a line for each fault, then what this machine lets us have.
 async fn list() -> String {
     let _turn = TURN.lock().await;
-    run(&["chaos", "--list"]).await.expect(0, &["this machine lets us have"]).out
+    lab(&["chaos", "--list"]).await.expect(0, &["this machine lets us have"]).out
 }
 
 /// Whether this machine lets a test have all this. If not, that is said.
@@ -126,7 +126,7 @@ async fn what_a_killed_run_leaves_goes_with_the_next_start() {
     for what in ["namespace ", "device ", "mount ", "loop device "] {
         assert!(there.iter().any(|one| one.starts_with(what)), "it would have left no {what}: {there:?}");
     }
-    run(&["chaos", "--list"]).await.expect(0, &[&format!("cleaned up after flc{pid}")]);
+    lab(&["chaos", "--list"]).await.expect(0, &[&format!("cleaned up after flc{pid}")]);
     eventually("nothing of it is left", GONE_MAX, async || {
         let there = remains(pid, dir.path());
         if there.is_empty() { Ok(()) } else { Err(there.join("\n")) }
@@ -153,7 +153,7 @@ fn start(dir: &Path) -> Child {
     let said = File::create(dir.join("said")).expect("a new file");
     // The tests themselves may run under `nohup`.
     let mut command = Command::new("env");
-    command.arg("--default-signal=HUP").arg(flotilla());
+    command.arg("--default-signal=HUP").arg(flotilla_lab());
     command.args(["chaos", "--nodes", "3", "--groups", "2", "--seconds", "600", "--faults", "power_loss"]);
     command.arg("--dir").arg(dir).stdout(said.try_clone().expect("a file")).stderr(said);
     command.kill_on_drop(true).spawn().expect("the binary can be started")

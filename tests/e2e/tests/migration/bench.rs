@@ -1,4 +1,4 @@
-//! `flotilla bench migration`, small: every figure is there, they fit together, and nothing is left.
+//! `flotilla-lab bench migration`, small: every figure is there, they fit together, and nothing is left.
 
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ async fn a_migration_is_measured() {
     let (url, keys, endpoints) = (stage.store.url("bench"), stage.store.keys(), into.endpoints().join(","));
     let words = ["--json", "bench", "migration", "--to", &url, "--credentials-file", &keys];
     let sizes = ["--bytes=8000000", "--value-size=1000", "--freezes=2", "--restore-into", &endpoints];
-    let report = stage.cluster.flotilla(&[&words[..], &sizes[..]].concat()).await.expect(0, &[]).json();
+    let report = stage.cluster.lab(&[&words[..], &sizes[..]].concat()).await.expect(0, &[]).json();
 
     let freezes = report["freezes"].as_array().expect("freezes");
     assert_eq!((number(&report, "nodes"), freezes.len()), (3.0, 2), "{report}");
@@ -53,5 +53,5 @@ async fn a_migration_is_measured() {
     gone.expect(1, &["MANIFEST"]);
     stage.assert_tidy("bench").await;
     let nobody = ["bench", "migration", "--to", "http://127.0.0.1:1", "--credentials-file", &keys];
-    stage.cluster.flotilla(&nobody).await.expect(2, &["s3://bucket/prefix"]);
+    stage.cluster.lab(&nobody).await.expect(2, &["s3://bucket/prefix"]);
 }

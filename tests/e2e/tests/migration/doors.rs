@@ -7,8 +7,8 @@ use flotilla_e2e::cluster::{Cluster, eventually, key_of, shards_of};
 use flotilla_proto::kv_v1::Code;
 use serde_json::{Value, json};
 
-use crate::seaweed::{ACCESS_KEY, SECRET_KEY};
 use crate::stage::{PATIENCE, Stage, Store};
+use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 
 const START: &str = "POST /api/cloud-migration";
 const NEWEST: &str = "GET /api/cloud-migration";

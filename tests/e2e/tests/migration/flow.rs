@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use flotilla_objstore::{Location, Patience, Target};
 use serde_json::Value;
 
-use crate::seaweed::{ACCESS_KEY, SECRET_KEY};
 use crate::stage::{FAST, SLOW, Stage, Store, is};
+use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 
 /// Scenarios 1 and 20: states and progress in order; no key anywhere.
 #[tokio::test(flavor = "multi_thread")]

@@ -14,8 +14,8 @@ use flotilla_shardkv::api::freeze::Thaw;
 use flotilla_types::ShardId;
 use serde_json::Value;
 
-use crate::seaweed::{ACCESS_KEY, SECRET_KEY};
 use crate::stage::{PATIENCE, SLOW, Stage, Store};
+use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 
 /// Frozen for some seconds.
 const LONG: &[&str] = &["--freeze-until=done", "--dump-bytes-per-second=1000000"];

@@ -5,8 +5,8 @@ use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::proxy::{Proxy, Weather};
 use serde_json::Value;
 
-use crate::seaweed::{ACCESS_KEY, SECRET_KEY};
 use crate::stage::{PATIENCE, Stage, Store};
+use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 
 async fn stage(store: Store, variables: &[(&str, &str)]) -> Stage {
     let cluster = Cluster::builder().shards(4).http().variables(variables);

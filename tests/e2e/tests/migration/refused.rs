@@ -8,8 +8,8 @@ use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::proxy::{Proxy, Weather};
 use serde_json::{Value, json};
 
-use crate::seaweed::SECRET_KEY;
 use crate::stage::{PATIENCE, Stage, Store};
+use flotilla_test_support::seaweed::SECRET_KEY;
 
 /// Where nobody listens.
 const NOWHERE: &str = "127.0.0.1:9";

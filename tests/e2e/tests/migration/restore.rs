@@ -8,8 +8,8 @@ use flotilla_e2e::cluster::eventually;
 use flotilla_e2e::proxy::{Proxy, Weather};
 use serde_json::Value;
 
-use crate::seaweed::SECRET_KEY;
 use crate::stage::{FAST, FIVE, PATIENCE, Stage, Store, THREE};
+use flotilla_test_support::seaweed::SECRET_KEY;
 
 const KEYS: u64 = 12_000;
 

@@ -12,8 +12,8 @@ use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClie
 use flotilla_proto::migration_v1::{Dumped, FilesRequest};
 use serde_json::Value;
 
-use crate::seaweed::SECRET_KEY;
 use crate::stage::{PATIENCE, Stage, Store};
+use flotilla_test_support::seaweed::SECRET_KEY;
 
 /// Scenario 7 in upload: the owner and the node that sends die at once. No more is sent again than was in flight.
 #[tokio::test(flavor = "multi_thread")]

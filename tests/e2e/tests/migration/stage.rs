@@ -12,8 +12,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
-use crate::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
 use crate::store::MigrationStore;
+use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
 
 const BUCKET: &str = "dumps";
 /// Groups on the same three nodes.

@@ -8,8 +8,8 @@ use flotilla_proto::migration_v1::{State, WatchRequest};
 use futures::TryStreamExt;
 use tokio::time::timeout;
 
-use crate::seaweed::SECRET_KEY;
 use crate::stage::{PATIENCE, Stage, Store};
+use flotilla_test_support::seaweed::SECRET_KEY;
 
 /// Waits until a metric is above 0 on some node.
 async fn rises(stage: &Stage, name: &str) {

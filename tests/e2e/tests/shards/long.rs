@@ -1,7 +1,7 @@
 //! B10, B15 and B20: what shards leave behind, a move of many bytes, a long life.
 //!
 //! Values are noise: no compression makes them smaller, so what is gone from a disk was deleted. How fast all this goes is for
-//! `flotilla bench` to say; `flotilla bench move --shard-bytes 1000000000` is B15 in full.
+//! `flotilla-lab bench` to say; `flotilla-lab bench move --shard-bytes 1000000000` is B15 in full.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! What became of many seeds, to look at: the index that `flotilla report` makes too, and one run in full.
+//! What became of many seeds, to look at: the index that `flotilla-lab report` makes too, and one run in full.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -10,24 +10,23 @@
 //! All of it goes to a folder of its own below the target, which is removed in the end.
 
 mod cancel;
-mod carry;
 mod freeze;
 mod report;
 mod restore;
-mod stage;
+mod testbed;
+mod upload;
 
 use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
 use flotilla_bench::{Content, Filling, Machine, fill};
+use flotilla_cli::endpoints::{self, Endpoints};
+use flotilla_cli::{Common, connect_many, exit, output};
 
 use super::failed;
-use crate::args::Common;
-use crate::endpoints::{self, Endpoints};
-use crate::{connect, exit, output};
 use report::Report;
-use stage::Stage;
+use testbed::Testbed;
 
 /// What keys begin with.
 const TAG: &str = "bench-migration:";
@@ -89,7 +88,7 @@ pub struct MigrationBenchArgs {
     keep: bool,
 }
 
-/// `flotilla bench migration`.
+/// `flotilla-lab bench migration`.
 pub async fn run(common: &Common, args: MigrationBenchArgs) -> Result<()> {
     let measuring = Box::pin(measure(common, &args));
     let report = tokio::select! {
@@ -114,34 +113,34 @@ pub async fn run(common: &Common, args: MigrationBenchArgs) -> Result<()> {
 
 async fn measure(common: &Common, args: &MigrationBenchArgs) -> Result<Report> {
     let machine = Machine::here();
-    let stage = Stage::new(common, args).await?;
+    let testbed = Testbed::new(common, args).await?;
     if !args.filled {
-        let client = connect::many(common, IN_FLIGHT).await?;
+        let client = connect_many(common, IN_FLIGHT).await?;
         let content = if args.repeated { Content::Repeated } else { Content::Digits };
         let what = Filling { bytes: args.bytes, value_bytes: args.value_size as usize, content };
-        fill(&client, TAG, what, &|words| stage.say(words)).await.map_err(failed)?;
+        fill(&client, TAG, what, &|words| testbed.say(words)).await.map_err(failed)?;
     }
-    let mut report = Report { nodes: stage.nodes.len(), machine: Some(machine), ..Report::default() };
+    let mut report = Report { nodes: testbed.nodes.len(), machine: Some(machine), ..Report::default() };
     if args.freezes + args.cancels > 0 {
-        let gaps = stage.writers().await?;
+        let gaps = testbed.writers().await?;
         for number in 1..=args.freezes {
-            report.freezes.push(freeze::measure(&stage, &gaps, number).await?);
+            report.freezes.push(freeze::measure(&testbed, &gaps, number).await?);
         }
         for number in 1..=args.cancels {
-            report.cancels.extend(cancel::measure(&stage, &gaps, number).await?);
+            report.cancels.extend(cancel::measure(&testbed, &gaps, number).await?);
         }
         let seen = gaps.seen();
         (report.writes, report.refused) = (seen.writes, seen.errors);
         report.complaints = gaps.end().await;
     }
     for number in 1..=args.rounds {
-        report.carries.push(carry::measure(&stage, number).await?);
+        report.carries.push(upload::measure(&testbed, number).await?);
     }
     if let Some(Endpoints(endpoints)) = args.restore_into.as_ref().filter(|_| args.rounds > 0) {
-        report.restore = Some(restore::measure(&stage, endpoints, args.rounds).await?);
+        report.restore = Some(restore::measure(&testbed, endpoints, args.rounds).await?);
     }
     if !args.keep {
-        stage.clean().await?;
+        testbed.clean().await?;
     }
     Ok(report)
 }

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+/// The access key that the server accepts.
 pub const ACCESS_KEY: &str = "flotilla-test-key";
+/// The secret of [`ACCESS_KEY`].
 pub const SECRET_KEY: &str = "flotilla-test-secret";
 
 /// A server.

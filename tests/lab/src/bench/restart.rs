@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::Args;
 use flotilla_bench::{Gap, Gaps};
+use flotilla_cli::{
+    ClusterDir, Common, Progress, cluster_health, exit, output, probe, running_node, start_missing_nodes,
+    stop_nodes,
+};
 use flotilla_proto::ctrl_v1::{GroupState, Replica};
 use flotilla_types::GroupId;
 use serde_json::json;
 
 use super::failed;
-use crate::args::Common;
-use crate::cluster_dir::ClusterDir;
-use crate::progress::Progress;
-use crate::status::judge;
-use crate::{exit, output, probe, process, stop, up};
+use crate::node_binary::NodeBinary;
 
 /// How long the cluster may take to be whole again.
 const WHOLE_MAX: Duration = Duration::from_secs(60);
@@ -44,6 +44,8 @@ pub struct RestartArgs {
     /// How many nodes are killed (kill -9) and started again, one after the other
     #[arg(long, value_name = "N", default_value_t = 0)]
     kills: u32,
+    #[command(flatten)]
+    binary: NodeBinary,
 }
 
 /// The gaps of one kind of event, in milliseconds.
@@ -84,17 +86,19 @@ impl Gaped {
 struct Bench<'a> {
     common: &'a Common,
     dir: ClusterDir,
+    binary: PathBuf,
     gaps: Gaps,
     progress: Progress,
 }
 
-/// `flotilla bench restart`.
+/// `flotilla-lab bench restart`.
 pub async fn run(common: &Common, args: RestartArgs) -> Result<()> {
     let missing =
         || exit::misuse(format!("there is no cluster in {}: start one with flotilla up", args.dir.display()));
     let dir = ClusterDir::open(&args.dir)?.ok_or_else(missing)?;
+    let binary = args.binary.path()?;
     let gaps = Gaps::start(&common.endpoints.0, args.writers, rand::random(), common.timeout).await;
-    let bench = Bench { common, dir, gaps: gaps.map_err(failed)?, progress: Progress::steps() };
+    let bench = Bench { common, dir, binary, gaps: gaps.map_err(failed)?, progress: Progress::steps() };
     let (mut peace, mut moved, mut drained, mut killed) =
         (Gaped::default(), Gaped::default(), Gaped::default(), Gaped::default());
     for number in 0..args.transfers {
@@ -161,17 +165,17 @@ impl Bench<'_> {
     /// Stops a node and starts it again. The gap is that of the stop.
     async fn restart(&self, node: u32, kill: bool) -> Result<Gap> {
         let running =
-            process::running(&self.dir.node(node)).with_context(|| format!("node {node} does not run"))?;
+            running_node(&self.dir.node(node)).with_context(|| format!("node {node} does not run"))?;
         self.progress.say(format!("node {node} is {}", if kill { "killed" } else { "restarted" }));
         self.gaps.open();
         if kill {
             running.kill()?;
             tokio::time::sleep(PEACE).await;
         } else {
-            stop::stop(&self.dir, &[(node, running)]).await?;
+            stop_nodes(&self.dir, &[(node, running)]).await?;
         }
         let seen = self.gaps.seen();
-        up::start_missing(&self.dir).await?;
+        start_missing_nodes(&self.dir, &self.binary).await?;
         self.until_whole().await?;
         // A gap that had not ended when it was looked at is longer by now.
         let after = self.gaps.seen();
@@ -191,7 +195,7 @@ impl Bench<'_> {
         let started = Instant::now();
         loop {
             let view = probe::view(&self.common.endpoints.0, self.common.timeout).await;
-            let whole = view.is_ok_and(|view| judge(&view).problems.is_empty());
+            let whole = view.is_ok_and(|view| cluster_health(&view).problems.is_empty());
             if whole {
                 return Ok(());
             }

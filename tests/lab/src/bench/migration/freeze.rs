@@ -8,7 +8,7 @@ use flotilla_cloud_migration::FreezeUntil;
 use flotilla_proto::migration_v1::Options;
 use serde::Serialize;
 
-use super::stage::Stage;
+use super::testbed::Testbed;
 
 /// How long nothing happens before each, for comparison.
 const PEACE: Duration = Duration::from_secs(1);
@@ -29,23 +29,23 @@ pub struct Frozen {
 }
 
 /// Freezes the cluster once.
-pub async fn measure(stage: &Stage<'_>, gaps: &Gaps, number: u32) -> Result<Frozen> {
+pub async fn measure(testbed: &Testbed<'_>, gaps: &Gaps, number: u32) -> Result<Frozen> {
     gaps.open();
     tokio::time::sleep(PEACE).await;
     let peace = gaps.seen();
     gaps.open();
-    let options = Options { freeze_until: FreezeUntil::Pinned.into(), ..stage.options() };
-    let id = stage.start(&format!("freeze-{number}"), options).await?;
+    let options = Options { freeze_until: FreezeUntil::Pinned.into(), ..testbed.options() };
+    let id = testbed.start(&format!("freeze-{number}"), options).await?;
     let thawed = |record: &flotilla_proto::migration_v1::Record| {
         record.freeze.as_ref().is_some_and(|freeze| freeze.thawed_ms > 0)
     };
-    let record = stage.until(id, thawed).await?;
+    let record = testbed.until(id, thawed).await?;
     gaps.all_acknowledged(PEACE).await;
     let seen = gaps.seen();
     // Nothing is to be cancelled if it was over before: then there was little to carry.
-    stage.cancel(id).await?;
-    stage.over(id).await?;
-    stage.remove(&format!("freeze-{number}")).await?;
+    testbed.cancel(id).await?;
+    testbed.over(id).await?;
+    testbed.remove(&format!("freeze-{number}")).await?;
     let freeze = record.freeze.context("it was just there")?;
     let since = |at: u64| at.saturating_sub(freeze.started_ms) as f64;
     let frozen = Frozen {
@@ -55,7 +55,7 @@ pub async fn measure(stage: &Stage<'_>, gaps: &Gaps, number: u32) -> Result<Froz
         client_gap_ms: seen.gap_ms,
         peace_gap_ms: peace.gap_ms,
     };
-    stage.note(format_args!(
+    testbed.note(format_args!(
         "freeze {number}: all read-only after {:.0} ms, writable after {:.0} ms; writers waited {:.0} ms ({:.0} ms without)",
         frozen.barrier_ms, frozen.read_only_ms, frozen.client_gap_ms, frozen.peace_gap_ms
     ));

@@ -9,13 +9,12 @@ use flotilla_bench::{
     Contender, Disk, Distribution, Machine, Matrix, Op, Pace, Plan, Processes, Report, Row, Target,
     measure_disk, row,
 };
+use flotilla_cli::endpoints::{self, Endpoints};
+use flotilla_cli::{Common, duration, exit, output};
 use serde_json::{Value, json};
 
 use super::live::LiveLine;
 use super::{failed, show};
-use crate::args::Common;
-use crate::endpoints::{self, Endpoints};
-use crate::{duration, exit, output};
 
 /// How long the disk is measured.
 const DISK_LENGTH: Duration = Duration::from_millis(300);
@@ -186,7 +185,7 @@ impl LoadArgs {
     }
 }
 
-/// `flotilla bench` without a further command.
+/// `flotilla-lab bench` without a further command.
 pub async fn run(common: &Common, args: LoadArgs) -> Result<()> {
     let plan = args.plan();
     let mut contenders = args.targets.contenders(common, &plan)?;

@@ -2,14 +2,14 @@
 
 use anyhow::Result;
 use flotilla_bench::{Machine, middle};
+use flotilla_cli::output;
 use serde::Serialize;
 
 use super::cancel::Cancelled;
-use super::carry::Carried;
 use super::freeze::Frozen;
 use super::restore::Restored;
+use super::upload::Carried;
 use crate::bench::memory;
-use crate::output;
 
 /// All figures of a run.
 #[derive(Clone, PartialEq, Debug, Default, Serialize)]

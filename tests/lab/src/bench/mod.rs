@@ -1,11 +1,11 @@
-//! `flotilla bench`: how much a cluster does and how long its users wait, beside its peers if they are there.
+//! `flotilla-lab bench`: how much a cluster does and how long its users wait, beside its peers if they are there.
 //!
 //! ```text
-//!   flotilla bench           one shape of load, against one or several targets in turn      (load)
-//!   flotilla bench matrix    many shapes, a table, a page and a picture                     (matrix)
-//!   flotilla bench move      what clients see while shards move                             (moving)
-//!   flotilla bench restart   what clients see while leaders move and nodes are restarted    (restart)
-//!   flotilla bench migration what a cloud migration costs, and the way back                 (migration)
+//!   flotilla-lab bench           one shape of load, against one or several targets in turn      (load)
+//!   flotilla-lab bench matrix    many shapes, a table, a page and a picture                     (matrix)
+//!   flotilla-lab bench move      what clients see while shards move                             (moving)
+//!   flotilla-lab bench restart   what clients see while leaders move and nodes are restarted    (restart)
+//!   flotilla-lab bench migration what a cloud migration costs, and the way back                 (migration)
 //! ```
 
 mod live;
@@ -19,9 +19,7 @@ mod show;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use flotilla_bench::BenchError;
-
-use crate::args::Common;
-use crate::exit;
+use flotilla_cli::{Common, exit};
 
 const AFTER: &str = "\
 Latencies count from when an operation should have been sent: with --rate, from its place in the schedule. Writes to some keys are \
@@ -52,7 +50,7 @@ enum BenchCommand {
     Migration(Box<migration::MigrationBenchArgs>),
 }
 
-/// `flotilla bench`.
+/// `flotilla-lab bench`.
 pub async fn run(common: &Common, args: BenchArgs) -> Result<()> {
     match args.command {
         None => Box::pin(load::run(common, args.load)).await,

@@ -8,7 +8,7 @@ use flotilla_cloud_migration::FreezeUntil;
 use flotilla_proto::migration_v1::{Options, Record, State};
 use serde::Serialize;
 
-use super::stage::{Stage, at};
+use super::testbed::{Testbed, at};
 
 /// About how long dump and upload are made to last at least, so that they are met.
 const STAGE_SECONDS: u64 = 3;
@@ -29,11 +29,11 @@ pub struct Cancelled {
 }
 
 /// Calls off three migrations, each of which keeps the cluster read-only until its end.
-pub async fn measure(stage: &Stage<'_>, gaps: &Gaps, number: u32) -> Result<Vec<Cancelled>> {
+pub async fn measure(testbed: &Testbed<'_>, gaps: &Gaps, number: u32) -> Result<Vec<Cancelled>> {
     let mut found = Vec::new();
     for moment in [State::Setup, State::Dump, State::Upload] {
-        let cancelled = one(stage, gaps, &format!("cancel-{number}-{moment}"), moment).await?;
-        stage.note(format_args!(
+        let cancelled = one(testbed, gaps, &format!("cancel-{number}-{moment}"), moment).await?;
+        testbed.note(format_args!(
             "called off in {}: answered after {:.0} ms, writers were acknowledged after {:.0} ms, tidied up after {:.0} ms",
             cancelled.state, cancelled.answered_ms, cancelled.writable_ms, cancelled.tidied_ms
         ));
@@ -42,27 +42,27 @@ pub async fn measure(stage: &Stage<'_>, gaps: &Gaps, number: u32) -> Result<Vec<
     Ok(found)
 }
 
-async fn one(stage: &Stage<'_>, gaps: &Gaps, name: &str, moment: State) -> Result<Cancelled> {
-    let rate = stage.args.bytes / stage.nodes.len().max(1) as u64 / STAGE_SECONDS;
+async fn one(testbed: &Testbed<'_>, gaps: &Gaps, name: &str, moment: State) -> Result<Cancelled> {
+    let rate = testbed.args.bytes / testbed.nodes.len().max(1) as u64 / STAGE_SECONDS;
     let options = Options {
         freeze_until: FreezeUntil::Done.into(),
         dump_bytes_per_second: if moment == State::Dump { rate.max(1) } else { 0 },
         // What is sent has shrunk to half.
         upload_bytes_per_second: if moment == State::Upload { (rate / 2).max(1) } else { 0 },
-        ..stage.options()
+        ..testbed.options()
     };
-    let id = stage.start(name, options).await?;
-    stage.until(id, |record| is_met(record, moment)).await?;
+    let id = testbed.start(name, options).await?;
+    testbed.until(id, |record| is_met(record, moment)).await?;
     let began = Instant::now();
     let ms = || began.elapsed().as_secs_f64() * 1e3;
-    stage.cancel(id).await?;
+    testbed.cancel(id).await?;
     let answered_ms = ms();
     let writing = async {
         let all = gaps.all_acknowledged(WRITABLE_MAX).await;
         all.then(ms).context("not every writer was acknowledged within a minute of the cancellation")
     };
     let tidying = async {
-        let record = stage.over(id).await?;
+        let record = testbed.over(id).await?;
         anyhow::Ok((record, ms()))
     };
     let (writable_ms, (record, tidied_ms)) = tokio::try_join!(writing, tidying)?;

@@ -6,13 +6,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::Args;
 use flotilla_bench::{Contender, Machine, Matrix, Op, Plan, Row, Sheet, Target, plot, put_into, today};
+use flotilla_cli::{Common, duration, exit, output};
 use serde_json::json;
 
 use super::live::LiveLine;
 use super::load::{ShapeArgs, TargetArgs, verdict};
 use super::{failed, show};
-use crate::args::Common;
-use crate::{duration, exit, output};
 
 /// What `bench matrix` takes.
 #[derive(Args, Debug)]
@@ -46,7 +45,7 @@ fn say(text: &str) -> Result<(Target, String), String> {
     Ok((target.parse()?, words.to_owned()))
 }
 
-/// `flotilla bench matrix`.
+/// `flotilla-lab bench matrix`.
 pub async fn run(common: &Common, args: MatrixArgs) -> Result<()> {
     let plan = args.shape.plan();
     let matrix = Matrix::new(&args.ops, &args.clients);

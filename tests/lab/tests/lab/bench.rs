@@ -1,4 +1,4 @@
-//! `flotilla bench` where no cluster is needed: how it refuses, and with which exit code.
+//! `flotilla-lab bench` where no cluster is needed: how it refuses, and with which exit code.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ const NOBODY: &str = "127.0.0.1:1";
 
 /// Runs it, checks the exit code and that stderr holds each of these.
 fn refused(arguments: &[&str], code: i32, words: &[&str]) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
+    let mut command = Command::new(crate::LAB);
     let command = command.arg("bench").args(arguments).env_remove("FLOTILLA_ENDPOINTS").stdin(Stdio::null());
     let output = command.current_dir(std::env::temp_dir()).output().expect("the binary runs");
     let said = String::from_utf8(output.stderr).expect("what flotilla says is UTF-8");

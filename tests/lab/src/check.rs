@@ -1,23 +1,41 @@
-//! `flotilla check --history FILE`: the checkers on a recorded run.
+//! `flotilla-lab check --history FILE`: the checkers on a recorded run.
 
 use std::fs::File;
 use std::io::BufReader;
-use std::path::Path;
+use std::path::PathBuf;
 
 use anyhow::Result;
 use flotilla_checker::record::Violation;
 use flotilla_checker::recorded::{self, Judged};
 use flotilla_checker::{Verdict, read};
+use flotilla_cli::{Common, exit, output};
 use serde_json::{Value, json};
-
-use crate::args::Common;
-use crate::{exit, output};
 
 /// How many violations, and open keys, of one checker are written out.
 const SHOWN_MAX: usize = 5;
 
-/// Reads, judges, tells.
-pub fn run(common: &Common, path: &Path) -> Result<()> {
+const AFTER: &str = "\
+Four checkers examine the operations (A by versions, B and C by search, D by appended tokens), and the invariants are
+checked against the status reports of the nodes. The file holds one JSON object per line; a line may be a bare operation:
+  {\"client\":1,\"key\":\"k\",\"action\":{\"do\":\"put\",\"value\":\"v\"},\"called_ns\":10,\"returned_ns\":20,
+   \"outcome\":{\"ok\":{\"done\":true,\"version\":1}}}
+
+To check a live cluster, use flotilla check.
+
+Exit codes: 0 everything holds; 1 something does not, or is not known; 2 the file is not a record.";
+
+/// Arguments of `flotilla-lab check`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = AFTER)]
+pub struct CheckArgs {
+    /// The record to check
+    #[arg(long, value_name = "FILE")]
+    history: PathBuf,
+}
+
+/// Reads the record, runs the checkers and prints their verdicts.
+pub fn run(common: &Common, args: &CheckArgs) -> Result<()> {
+    let path = &args.history;
     let shown = path.display();
     let file = File::open(path).map_err(|why| exit::misuse(format!("cannot open {shown}: {why}")))?;
     let lines = read::lines(BufReader::new(file));

@@ -5,13 +5,11 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use flotilla_bench::{BenchError, IdleMoveReport, MovePlan, MoveReport, measure_idle_moves, measure_moves};
+use flotilla_cli::table::size;
+use flotilla_cli::{Common, Progress, duration, exit, output};
 use serde_json::json;
 
 use super::{failed, memory};
-use crate::args::Common;
-use crate::progress::Progress;
-use crate::table::size;
-use crate::{duration, exit, output};
 
 /// Writes that are so late without a move are not late because of one.
 const BEHIND_MS: f64 = 1000.0;
@@ -48,7 +46,7 @@ pub struct MoveArgs {
     idle: bool,
 }
 
-/// `flotilla bench move`.
+/// `flotilla-lab bench move`.
 pub async fn run(common: &Common, args: MoveArgs) -> Result<()> {
     let plan = MovePlan {
         endpoints: common.endpoints.0.clone(),

@@ -2,9 +2,8 @@
 
 use anyhow::Result;
 use flotilla_bench::{Disk, Machine, Ratio, Report, Row};
-
-use crate::output;
-use crate::table::{size, table, text};
+use flotilla_cli::output;
+use flotilla_cli::table::{size, table, text};
 
 /// One shape of load: a line for each target, then what one reached by the other.
 pub fn row(row: &Row) -> Result<()> {

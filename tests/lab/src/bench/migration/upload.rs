@@ -1,16 +1,16 @@
-//! A whole migration, stage by stage, and a plain client that sends as many bytes to the same place right after it.
+//! A whole migration, testbed by testbed, and a plain client that sends as many bytes to the same place right after it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
 use flotilla_bench::{Base, Sampler};
+use flotilla_cli::store_error;
 use flotilla_objstore::{Limits, Patience, PlainClient, Target};
 use flotilla_proto::migration_v1::{Record, State};
 use serde::Serialize;
 
-use super::stage::{Stage, seconds};
-use crate::migration::reach;
+use super::testbed::{Testbed, seconds};
 
 /// How often the record is looked at: seldom enough to cost the nodes nothing, often enough to tell their stages apart.
 const LOOK_INTERVAL: Duration = Duration::from_millis(25);
@@ -59,33 +59,33 @@ pub fn name(number: u32) -> String {
 }
 
 /// Carries everything once.
-pub async fn measure(stage: &Stage<'_>, number: u32) -> Result<Carried> {
-    stage.rest().await;
-    stage.say("carrying");
-    let mut seen = Seen { base: stage.sampler.as_ref().map(Sampler::begin), ..Seen::default() };
-    let id = stage.start(&name(number), stage.options()).await?;
+pub async fn measure(testbed: &Testbed<'_>, number: u32) -> Result<Carried> {
+    testbed.rest().await;
+    testbed.say("carrying");
+    let mut seen = Seen { base: testbed.sampler.as_ref().map(Sampler::begin), ..Seen::default() };
+    let id = testbed.start(&name(number), testbed.options()).await?;
     let is_over = |record: &Record| record.state() >= State::Done && !record.is_owed();
-    let record = stage.until_then(id, LOOK_INTERVAL, is_over, |record| seen.look(stage, record)).await?;
-    let memory = stage.sampler.as_ref().zip(seen.base.as_ref()).map(|(sampler, base)| sampler.since(base));
-    let plain = plain(stage, &record, number).await?;
+    let record = testbed.until_then(id, LOOK_INTERVAL, is_over, |record| seen.look(testbed, record)).await?;
+    let memory = testbed.sampler.as_ref().zip(seen.base.as_ref()).map(|(sampler, base)| sampler.since(base));
+    let plain = plain(testbed, &record, number).await?;
     let mut carried = Carried::of(&record, &seen, plain);
     carried.memory_mib = memory.map(|needed| needed.memory_mib());
-    stage.note(format_args!("{number}: {}", carried.words()));
-    if number < stage.args.rounds {
-        stage.remove(&name(number)).await?;
+    testbed.note(format_args!("{number}: {}", carried.words()));
+    if number < testbed.args.rounds {
+        testbed.remove(&name(number)).await?;
     }
     Ok(carried)
 }
 
 /// Seconds of a plain client for objects as long as the migration's.
-async fn plain(stage: &Stage<'_>, record: &Record, number: u32) -> Result<f64> {
-    stage.say("sending as a plain client");
-    let failed = |error| reach::failed(&error);
-    let target = Target::open(&stage.location(&name(number)), Patience::default()).map_err(failed)?;
+async fn plain(testbed: &Testbed<'_>, record: &Record, number: u32) -> Result<f64> {
+    testbed.say("sending as a plain client");
+    let failed = |error| store_error(&error);
+    let target = Target::open(&testbed.location(&name(number)), Patience::default()).map_err(failed)?;
     let manifest = target.manifest().await.map_err(failed)?;
     let lengths: Vec<u64> = manifest.files.iter().map(|file| file.length).collect();
     let senders: BTreeSet<u64> = record.groups.iter().map(|group| group.node).collect();
-    let args = stage.args;
+    let args = testbed.args;
     let limits = Limits {
         multipart_bytes: args.multipart_bytes,
         part_bytes: args.part_bytes,
@@ -93,15 +93,15 @@ async fn plain(stage: &Stage<'_>, record: &Record, number: u32) -> Result<f64> {
         ..Limits::default()
     };
     let plain = format!("plain-{number}");
-    let client = PlainClient::open(&stage.location(&plain)).map_err(failed)?;
+    let client = PlainClient::open(&testbed.location(&plain)).map_err(failed)?;
     let took = client.send("objects", &lengths, &limits).await.map_err(failed)?;
-    stage.remove(&plain).await?;
+    testbed.remove(&plain).await?;
     Ok(took.as_secs_f64())
 }
 
 impl Seen {
-    fn look(&mut self, stage: &Stage<'_>, record: &Record) {
-        let Some((sampler, base)) = stage.sampler.as_ref().zip(self.base.as_ref()) else { return };
+    fn look(&mut self, testbed: &Testbed<'_>, record: &Record) {
+        let Some((sampler, base)) = testbed.sampler.as_ref().zip(self.base.as_ref()) else { return };
         let now = || Some(sampler.since(base).cpu);
         let state = record.state();
         if state >= State::Dump && self.dump.is_none() {
@@ -123,7 +123,7 @@ impl Carried {
         let cores = |from: Option<Duration>, to: Option<Duration>, seconds: f64| {
             Some(to?.saturating_sub(from?).as_secs_f64() / seconds)
         };
-        // A stage of less than a millisecond has no speed.
+        // A testbed of less than a millisecond has no speed.
         let dump = seconds(record, "dump", "upload").max(0.001);
         let upload = seconds(record, "upload", "done").max(0.001);
         let (dump_cores, upload_cores) =

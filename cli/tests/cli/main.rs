@@ -69,7 +69,6 @@ fn every_command_explains_itself() {
         "ctl",
         "status",
         "check",
-        "report",
         "ctl query",
         "ctl join",
         "ctl leave",
@@ -86,6 +85,23 @@ fn every_command_explains_itself() {
     let all = run(&["--help"]).out;
     assert!(all.contains("Exit codes:") && all.contains("FLOTILLA_ENDPOINTS"), "{all}");
     assert!(run(&["--version"]).out.starts_with("flotilla "));
+}
+
+#[test]
+fn lab_commands_point_to_flotilla_lab() {
+    let commands: [&[&str]; 6] = [
+        &["bench"],
+        &["--json", "bench", "move", "--moves", "2"],
+        &["chaos", "--seconds", "5", "--json"],
+        &["chaos", "--help"],
+        &["report", "run.jsonl"],
+        &["check", "--history", "run.jsonl"],
+    ];
+    for arguments in commands {
+        let Said { code, err, .. } = run(arguments);
+        assert_eq!((code, err.lines().count()), (MISUSE, 1), "{arguments:?}: {err}");
+        assert!(err.contains("flotilla-lab") && err.contains("make lab"), "{arguments:?}: {err}");
+    }
 }
 
 #[test]

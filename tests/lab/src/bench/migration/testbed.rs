@@ -4,16 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use flotilla_bench::{Gaps, Sampler};
+use flotilla_cli::{Asker, Common, Progress, accepted, exit, probe, store_error};
 use flotilla_objstore::{Location, Patience, Target};
 use flotilla_proto::migration_v1::{CancelRequest, GetRequest, Options, Record, StartRequest, State};
 
 use super::super::failed;
 use super::MigrationBenchArgs;
-use crate::args::Common;
-use crate::migration::ask::{Asker, accepted};
-use crate::migration::reach;
-use crate::progress::Progress;
-use crate::{exit, probe};
 
 /// How long one thing may take.
 const PATIENCE: Duration = Duration::from_secs(3600);
@@ -26,7 +22,7 @@ const REST_CPU: Duration = Duration::from_millis(30);
 const REST_MAX: Duration = Duration::from_secs(120);
 
 /// The cluster that is measured.
-pub struct Stage<'a> {
+pub struct Testbed<'a> {
     /// How it was asked for.
     pub args: &'a MigrationBenchArgs,
     /// Its nodes' addresses.
@@ -49,7 +45,7 @@ pub fn seconds(record: &Record, from: &str, to: &str) -> f64 {
     at(record, to).saturating_sub(at(record, from)) as f64 / 1000.0
 }
 
-impl<'a> Stage<'a> {
+impl<'a> Testbed<'a> {
     /// Looks at the cluster. Nothing is changed yet.
     pub async fn new(common: &'a Common, args: &'a MigrationBenchArgs) -> Result<Self> {
         if !args.to.starts_with("s3://") {
@@ -59,12 +55,12 @@ impl<'a> Stage<'a> {
         let nodes: Vec<String> = view.nodes.iter().map(|seen| seen.address.clone()).collect();
         let sampler = Sampler::start(&nodes);
         let (asker, progress) = (Asker::new(common), Progress::steps());
-        let stage = Self { args, nodes, sampler, common, asker, progress, run: rand::random() };
-        stage.target()?;
-        if stage.sampler.is_none() {
-            stage.note("not all nodes are processes of this machine that may be looked at: no processor time, no memory");
+        let testbed = Self { args, nodes, sampler, common, asker, progress, run: rand::random() };
+        testbed.target()?;
+        if testbed.sampler.is_none() {
+            testbed.note("not all nodes are processes of this machine that may be looked at: no processor time, no memory");
         }
-        Ok(stage)
+        Ok(testbed)
     }
 
     /// Says what is going on.
@@ -125,8 +121,8 @@ impl<'a> Stage<'a> {
 
     /// How much was dumped in a round: keys and values, in MiB.
     pub async fn raw_mib(&self, round: u32) -> Result<f64> {
-        let target = Target::open(&self.location(&super::carry::name(round)), Patience::default());
-        let failed = |error| reach::failed(&error);
+        let target = Target::open(&self.location(&super::upload::name(round)), Patience::default());
+        let failed = |error| store_error(&error);
         let manifest = target.map_err(failed)?.manifest().await.map_err(failed)?;
         Ok(manifest.raw_bytes as f64 / f64::from(1 << 20))
     }
@@ -138,20 +134,20 @@ impl<'a> Stage<'a> {
     fn target(&self) -> Result<Target> {
         let (url, credentials_file) = (self.args.to.clone(), self.args.credentials_file.clone());
         Target::open(&Location { url, credentials_file, external_id: None }, Patience::default())
-            .map_err(|error| reach::failed(&error))
+            .map_err(|error| store_error(&error))
     }
 
     /// Removes everything of this run from the store.
     pub async fn clean(&self) -> Result<()> {
         self.say("tidying up");
-        self.target()?.delete_objects(&self.folder()).await.map_err(|error| reach::failed(&error))?;
+        self.target()?.delete_objects(&self.folder()).await.map_err(|error| store_error(&error))?;
         Ok(())
     }
 
     /// Removes what stands below one name.
     pub async fn remove(&self, name: &str) -> Result<()> {
         let folder = format!("{}/{name}", self.folder());
-        self.target()?.delete_objects(&folder).await.map_err(|error| reach::failed(&error))?;
+        self.target()?.delete_objects(&folder).await.map_err(|error| store_error(&error))?;
         Ok(())
     }
 
@@ -178,7 +174,7 @@ impl<'a> Stage<'a> {
             options: Some(options),
             skip_preflight: true,
         };
-        let call = |mut grpc: crate::migration::ask::Grpc| {
+        let call = |mut grpc: flotilla_cli::Grpc| {
             let request = request.clone();
             async move { grpc.start(request).await }
         };
@@ -187,8 +183,7 @@ impl<'a> Stage<'a> {
 
     /// Calls it off.
     pub async fn cancel(&self, id: u64) -> Result<()> {
-        let call =
-            |mut grpc: crate::migration::ask::Grpc| async move { grpc.cancel(CancelRequest { id }).await };
+        let call = |mut grpc: flotilla_cli::Grpc| async move { grpc.cancel(CancelRequest { id }).await };
         accepted(self.asker.ask(call).await?).map(drop)
     }
 

@@ -1,4 +1,4 @@
-//! `flotilla report`: records of runs as pages to look at.
+//! `flotilla-lab report`: records of runs as pages to look at.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -9,15 +9,13 @@ use flotilla_checker::read::{self, ReadError};
 use flotilla_checker::record::Line;
 use flotilla_checker::report::{self, Night, Summary, Table};
 use flotilla_checker::sometimes;
+use flotilla_cli::{Common, exit, output};
 use serde_json::json;
-
-use crate::args::Common;
-use crate::{exit, output};
 
 /// What `report` takes.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "A record is what `flotilla chaos --record` and `flotilla-sim --record` write. A page needs no network \
+    after_help = "A record is what `flotilla-lab chaos --record` and `flotilla-sim --record` write. A page needs no network \
 and no other file. With several records, OUTPUT is a directory: it gets a page for each record, named like the record, and \
 index.html."
 )]
@@ -44,7 +42,7 @@ pub struct ReportArgs {
     title: String,
 }
 
-/// `flotilla report`: says where the page is, or that of all.
+/// `flotilla-lab report`: says where the page is, or that of all.
 pub fn run(common: &Common, args: &ReportArgs) -> Result<()> {
     let page = match &args.records[..] {
         [record] if !args.output.as_ref().is_some_and(|output| output.is_dir()) => one(record, args)?,

@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flotilla_bench::Sampler;
+use flotilla_cli::{exit, probe};
 use flotilla_proto::ctrl_v1::GroupState;
 use flotilla_proto::restore_v1::RunRequest;
 use serde::Serialize;
 
-use super::carry;
-use super::stage::Stage;
-use crate::{exit, probe};
+use super::testbed::Testbed;
+use super::upload;
 
 /// How long replicas may take to catch up after the cluster serves.
 const CATCH_UP_MAX: Duration = Duration::from_secs(300);
@@ -41,10 +41,10 @@ pub struct Restored {
 }
 
 /// Brings the dump of a round back.
-pub async fn measure(stage: &Stage<'_>, endpoints: &[String], round: u32) -> Result<Restored> {
-    stage.rest().await;
-    let location = stage.location(&carry::name(round));
-    let view = probe::view(endpoints, stage.timeout()).await?;
+pub async fn measure(testbed: &Testbed<'_>, endpoints: &[String], round: u32) -> Result<Restored> {
+    testbed.rest().await;
+    let location = testbed.location(&upload::name(round));
+    let view = probe::view(endpoints, testbed.timeout()).await?;
     let nodes: Vec<String> = view.nodes.iter().map(|seen| seen.address.clone()).collect();
     let sampler = Sampler::start(&nodes);
     let base = sampler.as_ref().map(Sampler::begin);
@@ -52,13 +52,13 @@ pub async fn measure(stage: &Stage<'_>, endpoints: &[String], round: u32) -> Res
     let request =
         RunRequest { url: location.url, credentials_file: file.unwrap_or_default(), ..RunRequest::default() };
     let began = Instant::now();
-    let driving = crate::migration::restore::drive(stage.asker(), endpoints, &request, stage.progress());
+    let driving = flotilla_cli::drive_restore(testbed.asker(), endpoints, &request, testbed.progress());
     let step = driving.await?;
     if !step.failure.is_empty() {
         return Err(exit::no(format!("{} ({})", step.failure, step.failure_code)));
     }
     let served = began.elapsed();
-    let groups = caught_up(endpoints, stage.timeout()).await?;
+    let groups = caught_up(endpoints, testbed.timeout()).await?;
     let replicated = began.elapsed();
     let needed = sampler.as_ref().zip(base.as_ref()).map(|(sampler, base)| sampler.since(base));
     let seconds = replicated.as_secs_f64();
@@ -69,11 +69,11 @@ pub async fn measure(stage: &Stage<'_>, endpoints: &[String], round: u32) -> Res
         groups,
         served_s: served.as_secs_f64(),
         replicated_s: seconds,
-        mib_per_s: stage.raw_mib(round).await? / seconds,
+        mib_per_s: testbed.raw_mib(round).await? / seconds,
         cores: needed.map(|needed| needed.cpu.as_secs_f64() / seconds),
         memory_mib: needed.map(|needed| needed.memory_mib()),
     };
-    stage.note(format_args!(
+    testbed.note(format_args!(
         "restored {} keys: served after {:.1} s, on every replica after {:.1} s, {:.0} MiB/s",
         restored.keys, restored.served_s, restored.replicated_s, restored.mib_per_s
     ));

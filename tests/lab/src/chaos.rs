@@ -1,4 +1,4 @@
-//! `flotilla chaos`: a cluster of real processes, faults, load, and a verdict.
+//! `flotilla-lab chaos`: a cluster of real processes, faults, load, and a verdict.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use flotilla_chaos::{Able, Class, Need, Options, Outcome, RATE, Store, Tag, named, stale};
+use flotilla_cli::{Common, Signals, exit, output};
 use serde_json::{Value, json};
 
-use crate::args::Common;
-use crate::stop::Signals;
-use crate::{exit, output, report};
+use crate::node_binary::NodeBinary;
+use crate::report;
 
 /// How much of a violation is shown: the record and the report have the rest.
 const SHOWN_MAX: usize = 2000;
@@ -93,12 +93,11 @@ pub struct ChaosArgs {
     /// Name the faults and say what this machine lets us do
     #[arg(long)]
     list: bool,
-    /// The program to run nodes with
-    #[arg(long, hide = true)]
-    binary: Option<PathBuf>,
+    #[command(flatten)]
+    binary: NodeBinary,
 }
 
-/// `flotilla chaos`.
+/// `flotilla-lab chaos`.
 pub async fn run(common: &Common, args: ChaosArgs) -> Result<()> {
     let left = stale();
     if !left.is_empty() {
@@ -147,14 +146,10 @@ fn options(args: &ChaosArgs, able: &Able) -> Result<Options> {
             )));
         }
     }
-    let binary = match &args.binary {
-        Some(binary) => binary.clone(),
-        None => std::env::current_exe().context("cannot find the path of this program")?,
-    };
     let store = args.migrations.as_deref().map(Store::from_environment).transpose();
     let store = store.map_err(|error| exit::misuse(format!("--migrations: {error:#}")))?;
     Ok(Options {
-        binary,
+        binary: args.binary.path()?,
         store,
         // One power cut is enough for the self-check.
         length: Duration::from_secs(if args.self_check { 1 } else { args.seconds }),

@@ -1,4 +1,4 @@
-//! `flotilla report` as people run it: one record, several, and files that are none.
+//! `flotilla-lab report` as people run it: one record, several, and files that are none.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ const LEDGER: &str =
     "# Testing\n\n## The bug ledger\n\n| seed | what |\n|---|---|\n| 7 | a shard served twice |\n";
 
 fn report(arguments: &[&str]) -> (Option<i32>, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_flotilla")).arg("report").args(arguments).output();
+    let output = Command::new(crate::LAB).arg("report").args(arguments).output();
     let output = output.expect("the binary runs");
     (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }

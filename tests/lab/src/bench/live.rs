@@ -5,8 +5,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use flotilla_bench::Live;
-
-use crate::progress::Progress;
+use flotilla_cli::Progress;
 
 /// Where nobody looks on, a line is enough now and then.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);

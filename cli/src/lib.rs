@@ -1,0 +1,122 @@
+//! The `flotilla` command: starts clusters and nodes, reads and writes data, administers, tells how things are.
+//!
+//! ```text
+//!   args ----> one file per command ----> exit code 0 done, 1 no, 2 misuse, 3 nobody answered
+//!                |            |
+//!                |            `-- connect (the client library): data and `ctl`
+//!                `--------------- probe (plain gRPC): status, check, up; works with a dead controller too
+//! ```
+//!
+//! * What a command says goes to stdout ([`output`]); progress, warnings and errors go to stderr.
+//! * A cluster on this machine is a directory (`cluster_dir`) of node processes (`process`).
+//! * Absent on purpose: any rule of the cluster. What a server must refuse, the server refuses.
+//!
+//! This crate is a library so that `flotilla-lab` (`tests/lab`) can share its flags, output and exit codes, and
+//! so that the fuzz targets can reach its parsers. Only what those two need is public; it is not a stable API.
+
+mod args;
+mod check;
+mod cluster_dir;
+mod common;
+mod connect;
+mod ctl;
+mod data;
+mod down;
+pub mod duration;
+pub mod endpoints;
+pub mod escape;
+pub mod exit;
+mod export;
+mod files;
+mod import;
+pub mod lines;
+mod migration;
+mod node;
+pub mod output;
+mod ports;
+pub mod probe;
+mod process;
+mod progress;
+mod status;
+mod stop;
+pub mod table;
+mod up;
+mod value;
+
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use clap::Parser;
+
+use args::{Args, Command};
+
+pub use cluster_dir::ClusterDir;
+pub use common::Common;
+pub use connect::many as connect_many;
+pub use ctl::spec::parse as parse_group_spec;
+pub use migration::ask::{Asker, Grpc, accepted};
+pub use migration::reach::failed as store_error;
+pub use migration::restore::drive as drive_restore;
+pub use process::running as running_node;
+pub use progress::Progress;
+pub use status::judge as cluster_health;
+pub use stop::{Signals, stop as stop_nodes};
+pub use up::start_missing as start_missing_nodes;
+
+/// Runs the `flotilla` command with the arguments of this process.
+pub fn main() -> ExitCode {
+    let args = Args::parse();
+    let workers = match &args.command {
+        Command::Node(node) => Some(node.workers()),
+        _ => None,
+    };
+    let is_node = workers.is_some();
+    let code = run(workers, dispatch(args));
+    if is_node {
+        exit::at_once(code);
+    }
+    ExitCode::from(code)
+}
+
+/// Runs `command` on a new runtime with `workers` threads (default: one per CPU), after raising the limit on
+/// open files. Prints its error, if any, and returns the exit code.
+pub fn run(workers: Option<usize>, command: impl Future<Output = Result<()>>) -> u8 {
+    block_on(workers, command).map_or_else(|error| exit::report(&error), |()| 0)
+}
+
+fn block_on(workers: Option<usize>, command: impl Future<Output = Result<()>>) -> Result<()> {
+    files::allow();
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    if let Some(workers) = workers {
+        runtime.worker_threads(workers);
+    }
+    let runtime = runtime.enable_all().build().context("cannot start the asynchronous runtime")?;
+    let done = runtime.block_on(Box::pin(command));
+    // A read of standard input that will never come must not keep the process.
+    runtime.shutdown_background();
+    done
+}
+
+async fn dispatch(Args { common, command }: Args) -> Result<()> {
+    match command {
+        Command::Up(args) => Box::pin(up::run(&common, args)).await,
+        Command::Down(args) => down::run(&common, &args).await,
+        Command::Node(args) => Box::pin(node::run(*args)).await,
+        Command::Get(args) => Box::pin(data::get(&common, args)).await,
+        Command::Put(args) => Box::pin(data::put(&common, args)).await,
+        Command::Append(args) => Box::pin(data::append(&common, args)).await,
+        Command::Delete(args) => Box::pin(data::delete(&common, args)).await,
+        Command::Cas(args) => Box::pin(data::cas(&common, args)).await,
+        Command::Scan(args) => Box::pin(data::scan(&common, args)).await,
+        Command::Import(args) => Box::pin(import::run(&common, args)).await,
+        Command::Export(args) => Box::pin(export::run(&common, args)).await,
+        Command::Ctl(args) => Box::pin(ctl::run(&common, args.command)).await,
+        Command::Migration(args) => Box::pin(migration::run(&common, args.command)).await,
+        Command::MigrationStore(args) => Box::pin(migration::store::run(&common, *args)).await,
+        Command::Status => Box::pin(status::run(&common)).await,
+        Command::Check(args) => Box::pin(check::run(&common, args)).await,
+        Command::Bench(_) => Err(exit::in_lab("bench")),
+        Command::Chaos(_) => Err(exit::in_lab("chaos")),
+        Command::Report(_) => Err(exit::in_lab("report")),
+    }
+}

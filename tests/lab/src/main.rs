@@ -1,0 +1,58 @@
+//! `flotilla-lab`: benchmarks, chaos runs, history checks and reports.
+//!
+//! These commands are a binary of their own so that the shipped `flotilla` contains no test harness and needs
+//! neither the etcd and Redis clients nor protoc. This crate parses flags and prints results; the work is done
+//! by `flotilla-bench`, `flotilla-chaos` and `flotilla-checker`. Global flags and exit codes are those of
+//! `flotilla`. Nodes never run in this process: commands that start them use the binary that [`node_binary`]
+//! finds.
+
+mod bench;
+mod chaos;
+mod check;
+mod node_binary;
+mod report;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Parser, Subcommand};
+use flotilla_cli::Common;
+
+// The allocator of `flotilla`. The load generator shares CPUs with the nodes, so its allocator affects results.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+/// Benchmarks and fault tests for Flotilla clusters.
+#[derive(Parser, Debug)]
+#[command(name = "flotilla-lab", version, max_term_width = 110)]
+struct Args {
+    #[command(flatten)]
+    common: Common,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// Measure a cluster, alone or beside etcd and Redis: throughput, latency, pauses during shard moves
+    Bench(Box<bench::BenchArgs>),
+    /// Inject faults into a cluster of real processes on this machine, and check its history
+    Chaos(Box<chaos::ChaosArgs>),
+    /// Check the history of a recorded run
+    Check(check::CheckArgs),
+    /// Render recorded runs as HTML pages
+    Report(report::ReportArgs),
+}
+
+fn main() -> ExitCode {
+    ExitCode::from(flotilla_cli::run(None, dispatch(Args::parse())))
+}
+
+async fn dispatch(Args { common, command }: Args) -> Result<()> {
+    match command {
+        Command::Bench(args) => Box::pin(bench::run(&common, *args)).await,
+        Command::Chaos(args) => Box::pin(chaos::run(&common, *args)).await,
+        Command::Check(args) => check::run(&common, &args),
+        Command::Report(args) => report::run(&common, &args),
+    }
+}

@@ -1,0 +1,5 @@
+//! Fixtures shared by the tests of several crates. This crate depends on no other Flotilla crate.
+
+#![allow(clippy::unwrap_used, reason = "a fixture that fails should fail its test")]
+
+pub mod seaweed;
