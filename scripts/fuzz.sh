@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Searches for inputs that break a decoder or a state machine: every target of fuzz/ for so many seconds, from the corpus
+# Searches for inputs that break a decoder or a state machine: every target of tests/fuzz for so many seconds, from the corpus
 # of the repository and from what earlier searches found. `make test` replays the corpus without any of this.
 #
 #   scripts/fuzz.sh [seconds for each target, default 10] [target ...]
 #
-# An input that breaks something is left in fuzz/artifacts. Once the bug is fixed, it belongs into fuzz/corpus/<target>/,
-# under a name that says what it was.
+# An input that breaks something is left in tests/fuzz/libfuzzer/artifacts. Once the bug is fixed, it belongs
+# in tests/fuzz/corpus/<target>/, under a name that says what it was.
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -26,28 +26,31 @@ fi
 
 root=$PWD
 target=${CARGO_TARGET_DIR:-$root/target}
-# RocksDB takes longer to compile than all the rest, and instrumenting it would show nothing: an ordinary build's will do.
-rocksdb=$(find "$target/release/build" -path '*librocksdb-sys-*/out/librocksdb.a' -print -quit 2>/dev/null || true)
-if [ -n "$rocksdb" ] && [ -z "${ROCKSDB_LIB_DIR-}" ]; then
-    ROCKSDB_LIB_DIR=$(dirname "$rocksdb")
-    export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
+# RocksDB is not instrumented: .tools/cargo.toml names the prebuilt library. cargo-fuzz sets RUSTFLAGS, which makes cargo
+# ignore the rustflags of that file, so its linker arguments are passed on here.
+if [ -f .tools/cargo.toml ]; then
+    for flag in $(grep -o 'link-arg=[^"]*' .tools/cargo.toml || true); do
+        export RUSTFLAGS="${RUSTFLAGS-} -C $flag"
+    done
 fi
-[ -z "${ROCKSDB_LIB_DIR-}" ] || export RUSTFLAGS="${RUSTFLAGS-} -C link-arg=-lstdc++"
 # Small files come and go a thousand times a second.
 [ ! -w /dev/shm ] || export TMPDIR=${TMPDIR:-/dev/shm}
 
 export CARGO_TARGET_DIR=$target/fuzz
-cd fuzz
-cargo fuzz build -s none
-[ $# -gt 0 ] || read -r -a known <<<"$(cargo fuzz list | tr '\n' ' ')"
+fuzz_dir=$root/tests/fuzz/libfuzzer
+# Start from the versions that the product is built with; cargo adds libfuzzer-sys.
+cp Cargo.lock "$fuzz_dir/Cargo.lock"
+cd tests/fuzz
+cargo fuzz build --fuzz-dir "$fuzz_dir" -s none
+[ $# -gt 0 ] || read -r -a known <<<"$(cargo fuzz list --fuzz-dir "$fuzz_dir" | tr '\n' ' ')"
 [ $# -gt 0 ] || set -- "${known[@]}"
 
 broken=()
 for name in "$@"; do
-    mkdir -p "$CARGO_TARGET_DIR/corpus/$name" "corpus/$name" "artifacts/$name"
+    mkdir -p "$CARGO_TARGET_DIR/corpus/$name" "corpus/$name"
     # The first folder takes what is new; the repository's is only read.
     log=$CARGO_TARGET_DIR/$name.log
-    if cargo fuzz run -s none "$name" "$CARGO_TARGET_DIR/corpus/$name" "corpus/$name" -- \
+    if cargo fuzz run --fuzz-dir "$fuzz_dir" -s none "$name" "$CARGO_TARGET_DIR/corpus/$name" "corpus/$name" -- \
         -max_total_time="$seconds" -timeout=10 -rss_limit_mb=2048 -max_len=4096 -use_value_profile=1 >"$log" 2>&1; then
         echo "fuzz: $name: $(grep -ao 'Done [0-9]* runs' "$log" | tail -n 1 || true), nothing found"
     else
@@ -56,7 +59,7 @@ for name in "$@"; do
     fi
 done
 if [ ${#broken[@]} -gt 0 ]; then
-    echo "fuzz: BROKEN: ${broken[*]}; the inputs are in fuzz/artifacts, the logs in $CARGO_TARGET_DIR" >&2
+    echo "fuzz: BROKEN: ${broken[*]}; the inputs are in tests/fuzz/libfuzzer/artifacts, the logs in $CARGO_TARGET_DIR" >&2
     exit 1
 fi
 echo "fuzz: $# targets, nothing found"

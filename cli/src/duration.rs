@@ -14,7 +14,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses how long something shall live; a bare number means seconds.
-pub fn parse_lifetime(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_lifetime(text: &str) -> Result<Duration, String> {
     parse_up_to(text, LIFETIME_DAYS_MAX)
 }
 

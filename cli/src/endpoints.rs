@@ -1,7 +1,7 @@
 //! Where the cluster is: `host:port`, separated by commas; a bare port has the host before it.
 
 /// Where `flotilla up` puts its first nodes.
-pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7101,7102,7103";
+pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7101,7102,7103";
 
 /// gRPC addresses of nodes, at least one.
 #[derive(Clone, PartialEq, Eq, Debug)]

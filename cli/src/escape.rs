@@ -39,7 +39,7 @@ pub fn escaped(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Appends the text form of `bytes`.
-pub fn escape_to(text: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn escape_to(text: &mut Vec<u8>, bytes: &[u8]) {
     for chunk in bytes.utf8_chunks() {
         for &byte in chunk.valid().as_bytes() {
             escape_byte(text, byte);
@@ -109,7 +109,7 @@ fn digit(byte: u8) -> Result<u8, EscapeError> {
 }
 
 /// Lower-case hexadecimal digits, two for each byte.
-pub fn hex(bytes: &[u8]) -> String {
+pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().flat_map(|byte| digits(*byte)).map(char::from).collect()
 }
 

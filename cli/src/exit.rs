@@ -9,7 +9,7 @@ use crate::output::{self, StdoutError};
 
 /// Exit codes other than 0. Scripts lean on them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Code {
+pub(crate) enum Code {
     /// The answer is no, or something went wrong.
     No = 1,
     /// The command line, a setting or the input makes no sense.
@@ -20,7 +20,7 @@ pub enum Code {
 
 /// An error that knows its exit code.
 #[derive(Debug)]
-pub struct Failure {
+pub(crate) struct Failure {
     code: Code,
     message: String,
 }
@@ -39,7 +39,7 @@ pub fn no(message: impl Into<String>) -> anyhow::Error {
 }
 
 /// The answer is no, and has been given already: exit code 1 without a word.
-pub fn told_no() -> anyhow::Error {
+pub(crate) fn told_no() -> anyhow::Error {
     no("")
 }
 
@@ -61,7 +61,7 @@ pub fn unreachable(message: impl Into<String>) -> anyhow::Error {
 }
 
 /// Says on stderr what went wrong and gives the exit code. A reader of our stdout that has gone is no error.
-pub fn report(error: &anyhow::Error) -> u8 {
+pub(crate) fn report(error: &anyhow::Error) -> u8 {
     if error.chain().any(|cause| cause.downcast_ref().is_some_and(StdoutError::is_broken_pipe)) {
         return 0;
     }
@@ -75,7 +75,7 @@ pub fn report(error: &anyhow::Error) -> u8 {
 /// Ends the process without running the exit handlers of the C++ below: a connection that was cut may still hold a
 /// database open, and RocksDB's threads must not outlive the statics that they use (the process would die of SIGABRT).
 /// What was acknowledged is on disk long before.
-pub fn at_once(code: u8) -> ! {
+pub(crate) fn at_once(code: u8) -> ! {
     // If nobody reads our stdout any more, nothing is lost.
     let _ = std::io::Write::flush(&mut std::io::stdout());
     signal_hook::low_level::exit(code.into())
@@ -98,7 +98,7 @@ fn code_of_client(error: &ClientError) -> Code {
 }
 
 /// The error and its causes in one line, leaving out a cause that the words before it already hold.
-pub fn words(error: &anyhow::Error) -> String {
+pub(crate) fn words(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain() {
         let next = cause.to_string();

@@ -11,7 +11,7 @@ use crate::escape;
 /// Standard output cannot be written. A type of its own, since a broken pipe here means that our reader has what it
 /// wanted, and anywhere else it is trouble.
 #[derive(Debug)]
-pub struct StdoutError(io::Error);
+pub(crate) struct StdoutError(io::Error);
 
 impl StdoutError {
     /// Whether the reader went away.
@@ -60,7 +60,7 @@ pub fn note(text: impl fmt::Display) {
 }
 
 /// Puts bytes into a JSON object: as text under `name`, or in hexadecimal digits under `name_hex`.
-pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+pub(crate) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), text.into()),
         Err(_) => object.insert(format!("{name}_hex"), escape::hex(bytes).into()),
@@ -68,7 +68,7 @@ pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
 }
 
 /// A key or value as it is shown to people inside a sentence.
-pub fn shown(bytes: &[u8]) -> String {
+pub(crate) fn shown(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(&escape::escaped(bytes)).into_owned();
     match text.char_indices().nth(SHOWN_CHARS_MAX) {
         Some((cut, _)) => format!("{}...", &text[..cut]),

@@ -89,7 +89,7 @@ pub async fn view(endpoints: &[String], timeout: Duration) -> Result<View> {
 }
 
 /// The same, with what the controller's leader makes of the nodes.
-pub async fn view_with_care(endpoints: &[String], timeout: Duration) -> Result<View> {
+pub(crate) async fn view_with_care(endpoints: &[String], timeout: Duration) -> Result<View> {
     let mut view = view(endpoints, timeout).await?;
     let leader = view.leader(0).map(|(node, _)| node);
     if let Some(seen) = view.nodes.iter().find(|seen| Some(seen.node) == leader) {
@@ -120,7 +120,7 @@ fn of_cluster(mut seen: Seen, cluster: &str) -> Seen {
 }
 
 /// Asks single questions, each with a deadline.
-pub struct Prober {
+pub(crate) struct Prober {
     environment: Environment,
     question: Duration,
 }

@@ -38,7 +38,7 @@ pub fn size(bytes: u64) -> String {
 }
 
 /// Numbers as ranges: `0-3, 7, 9-12`.
-pub fn ranges(numbers: &[u32]) -> String {
+pub(crate) fn ranges(numbers: &[u32]) -> String {
     let mut found: Vec<(u32, u32)> = Vec::new();
     for &number in numbers {
         match found.last_mut() {

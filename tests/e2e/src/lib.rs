@@ -1,16 +1,14 @@
-//! Whole-system tests: harness, models, scenarios.
+//! The harness of the end-to-end tests. The tests themselves are in `tests/e2e` below this crate.
 //!
-//! * [`model`]: the move protocol, explored exhaustively.
-//! * [`cluster`]: clusters of real processes; [`proxy`] makes the network between them bad; [`load`] makes traffic, [`crossing`] a slow move, [`rows`] data, [`raw`] ids of its own.
-//! * [`hostile`]: what no client would send.
-//! * [`oracle`] judges what appenders were told, `flotilla_checker` everybody else; [`words`] is real input.
-//!
-//! The scenarios themselves are in `tests/tests`, a file for each kind.
+//! * [`cluster`] starts clusters of real processes, and [`proxy`] injects network faults between them.
+//! * [`load`] generates traffic and [`oracle`] checks its results; [`rows`] and [`words`] provide data.
+//! * [`move_fixture`] sets up a slow shard move.
+//! * [`raw`] builds requests with chosen write ids, and [`hostile`] builds malformed ones.
 
 pub mod cluster;
-pub mod crossing;
 pub mod hostile;
 pub mod load;
+pub mod move_fixture;
 pub mod oracle;
 pub mod proxy;
 pub mod raw;

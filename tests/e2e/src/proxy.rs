@@ -27,7 +27,7 @@ const PIECES_MAX: usize = 256;
 
 /// How bad the network is; by default, not at all.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Weather {
+pub struct LinkFaults {
     /// Each piece is delayed by something between nothing and this.
     pub delay_max: Duration,
     /// In so many of a thousand pieces the connection is cut, half of the time before and half of it after the piece.
@@ -58,11 +58,11 @@ pub struct Proxy {
 
 impl Proxy {
     /// Starts a proxy before `target` on a free port.
-    pub async fn start(target: String, weather: Weather) -> Self {
+    pub async fn start(target: String, link_faults: LinkFaults) -> Self {
         let address = format!("127.0.0.1:{}", ports::free());
         let listener = TcpListener::bind(&address).await.expect("the port was free a moment ago");
         let counters = Arc::<Counters>::default();
-        let task = tokio::spawn(serve(listener, target, weather, counters.clone())).abort_handle();
+        let task = tokio::spawn(serve(listener, target, link_faults, counters.clone())).abort_handle();
         Self { address, counters, task }
     }
 
@@ -86,7 +86,7 @@ impl Proxy {
         self.counters.bytes_sent.load(Ordering::Relaxed)
     }
 
-    /// Once so many bytes were answered, all together, further ones wait until the weather is calm.
+    /// Once so many bytes were answered, all together, further ones wait until [`Proxy::calm`] is called.
     pub fn hold_answers_after(&self, bytes: u64) {
         self.counters.answers_max.send_replace(Some(bytes));
     }
@@ -97,7 +97,7 @@ impl Proxy {
         self.counters.answers_max.borrow().is_some_and(|most| answered >= most)
     }
 
-    /// Until the weather is calm, answers that have these bytes arrive with one bit of them wrong, as after a faulty network card.
+    /// Until [`Proxy::calm`] is called, answers that have these bytes arrive with one bit of them wrong, as after a faulty network card.
     pub fn damage_answers_with(&self, bytes: &'static [u8]) {
         self.counters.damaged.send_replace(Some(bytes));
     }
@@ -116,17 +116,17 @@ impl Drop for Proxy {
     }
 }
 
-async fn serve(listener: TcpListener, target: String, weather: Weather, counters: Arc<Counters>) {
+async fn serve(listener: TcpListener, target: String, link_faults: LinkFaults, counters: Arc<Counters>) {
     // Aborted with this task.
     let mut connections = JoinSet::new();
     while let Ok((client, _)) = listener.accept().await {
         while connections.try_join_next().is_some() {}
         counters.connections.fetch_add(1, Ordering::Relaxed);
-        connections.spawn(connection(client, target.clone(), weather, counters.clone()));
+        connections.spawn(connection(client, target.clone(), link_faults, counters.clone()));
     }
 }
 
-async fn connection(client: TcpStream, target: String, weather: Weather, counters: Arc<Counters>) {
+async fn connection(client: TcpStream, target: String, link_faults: LinkFaults, counters: Arc<Counters>) {
     // Nobody listens there now: the client's connection is cut, too.
     let Ok(server) = TcpStream::connect(&target).await else { return };
     if client.set_nodelay(true).is_err() || server.set_nodelay(true).is_err() {
@@ -135,8 +135,8 @@ async fn connection(client: TcpStream, target: String, weather: Weather, counter
     let cut = CancellationToken::new();
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
-    let there = Pump { weather, counters: counters.clone(), cut: cut.clone(), from_client: true };
-    let back = Pump { weather, counters, cut: cut.clone(), from_client: false };
+    let there = Pump { link_faults, counters: counters.clone(), cut: cut.clone(), from_client: true };
+    let back = Pump { link_faults, counters, cut: cut.clone(), from_client: false };
     tokio::select! {
         () = cut.cancelled() => {}
         _ = async { tokio::join!(there.run(from_client, to_server), back.run(from_server, to_client)) } => {}
@@ -145,7 +145,7 @@ async fn connection(client: TcpStream, target: String, weather: Weather, counter
 
 /// One direction of a connection.
 struct Pump {
-    weather: Weather,
+    link_faults: LinkFaults,
     counters: Arc<Counters>,
     cut: CancellationToken,
     from_client: bool,
@@ -219,10 +219,10 @@ impl Pump {
             return (Duration::ZERO, Fate::Passes);
         }
         let mut rng = rand::rng();
-        let delay = self.weather.delay_max.mul_f64(rng.random());
+        let delay = self.link_faults.delay_max.mul_f64(rng.random());
         let fate = match rng.random_range(0..2000) {
-            dice if dice < self.weather.cut_per_mille => Fate::LostBefore,
-            dice if dice < 2 * self.weather.cut_per_mille => Fate::LostAfter,
+            dice if dice < self.link_faults.cut_per_mille => Fate::LostBefore,
+            dice if dice < 2 * self.link_faults.cut_per_mille => Fate::LostAfter,
             _ => Fate::Passes,
         };
         (delay, fate)
@@ -261,8 +261,8 @@ mod tests {
 
     #[tokio::test]
     async fn bytes_pass_unchanged_and_late() {
-        let weather = Weather { delay_max: Duration::from_millis(5), cut_per_mille: 0 };
-        let proxy = Proxy::start(echo().await, weather).await;
+        let link_faults = LinkFaults { delay_max: Duration::from_millis(5), cut_per_mille: 0 };
+        let proxy = Proxy::start(echo().await, link_faults).await;
         let mut stream = TcpStream::connect(proxy.address()).await.expect("the proxy listens");
         for at in 0..50_u8 {
             assert!(says(&mut stream, &[at; 100]).await);
@@ -274,7 +274,7 @@ mod tests {
     #[tokio::test]
     async fn connections_are_cut_until_it_is_calm() {
         let proxy =
-            Proxy::start(echo().await, Weather { delay_max: Duration::ZERO, cut_per_mille: 200 }).await;
+            Proxy::start(echo().await, LinkFaults { delay_max: Duration::ZERO, cut_per_mille: 200 }).await;
         let mut cut = 0;
         for _ in 0..20 {
             let mut stream = TcpStream::connect(proxy.address()).await.expect("the proxy listens");

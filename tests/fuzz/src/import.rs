@@ -3,10 +3,9 @@
 use std::io::Cursor;
 
 use bytes::Bytes;
+use flotilla_cli::escape::escaped;
+use flotilla_cli::lines::Lines;
 use tokio::runtime::Builder;
-
-use super::escape::escaped;
-use super::lines::Lines;
 
 /// One file.
 pub fn run(data: &[u8]) {

@@ -1,5 +1,8 @@
 //! What is fuzzed: one function for each target, which takes any bytes and must not panic.
 //!
+//! This crate's test replays `corpus/` through these functions. The libFuzzer entry points that search for new
+//! inputs (`make fuzz`) are in `libfuzzer/`.
+//!
 //! | target | what |
 //! |---|---|
 //! | [`wire`] | every message that a method of a service takes or answers, and the transfer chunk |
@@ -48,15 +51,3 @@ mod run;
 mod steps;
 #[path = "../../../shardkv/tests/world/mod.rs"]
 mod world;
-
-// The parsers of the command line, which is a binary and has no library.
-#[path = "../../../cli/src/duration.rs"]
-mod duration;
-#[path = "../../../cli/src/endpoints.rs"]
-mod endpoints;
-#[path = "../../../cli/src/escape.rs"]
-mod escape;
-#[path = "../../../cli/src/lines.rs"]
-mod lines;
-#[path = "../../../cli/src/ctl/spec.rs"]
-mod spec;

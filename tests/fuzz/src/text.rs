@@ -1,8 +1,7 @@
 //! What people type: endpoints, durations, groups, escaped bytes, ids.
 
+use flotilla_cli::{duration, endpoints, escape, parse_group_spec};
 use flotilla_types::{ClusterId, NodeId};
-
-use super::{duration, endpoints, escape, spec};
 
 /// One text: its kind, then its bytes.
 pub fn run(data: &[u8]) {
@@ -43,9 +42,9 @@ fn parsed_duration(text: &str) {
 }
 
 fn parsed_group(text: &str) {
-    let Ok(group) = spec::parse(text) else { return };
+    let Ok(group) = parse_group_spec(text) else { return };
     let nodes: Vec<_> = group.nodes.iter().map(ToString::to_string).collect();
-    assert_eq!(spec::parse(&format!("{}={}", group.gid, nodes.join(","))), Ok(group), "{text:?}");
+    assert_eq!(parse_group_spec(&format!("{}={}", group.gid, nodes.join(","))), Ok(group), "{text:?}");
 }
 
 fn parsed_replica(text: &str) {

@@ -12,7 +12,7 @@ pub struct Kind {
     check: fn(Bytes),
 }
 
-/// What the first byte chooses from. Append only: the corpus depends on the order. `tests/tests/corpus.rs` fails if a method
+/// What the first byte chooses from. Append only: the corpus depends on the order. The corpus test fails if a method
 /// of the services takes or answers something else.
 pub const MESSAGES: &[Kind] = &[
     of::<kv_v1::CommandRequest>(),

@@ -2,4 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a fixture that fails should fail its test")]
 
+pub mod ports;
+pub mod rpc_methods;
 pub mod seaweed;

@@ -1,20 +1,24 @@
-//! A real S3 server for tests: SeaweedFS, brought by `scripts/seaweedfs.sh`, on ports of its own, gone with this value.
+//! A real S3 server for tests: SeaweedFS, installed by `scripts/seaweedfs.sh`.
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
+
+use crate::ports;
+
+/// SeaweedFS serves gRPC this far above each of its HTTP ports.
+const GRPC_OFFSET: u16 = 10_000;
 
 /// The access key that the server accepts.
 pub const ACCESS_KEY: &str = "flotilla-test-key";
 /// The secret of [`ACCESS_KEY`].
 pub const SECRET_KEY: &str = "flotilla-test-secret";
 
-/// A server.
+/// A running SeaweedFS server. Dropping it kills the process.
 pub struct Seaweed {
     child: Child,
     weed: PathBuf,
@@ -61,26 +65,6 @@ fn weed() -> Option<&'static Path> {
     found.as_deref()
 }
 
-fn is_free(port: u16) -> bool {
-    TcpListener::bind(("127.0.0.1", port)).is_ok()
-}
-
-/// Each port once in this process. They, and those 10 000 above, lie below the ports that the system gives to outgoing connections: one of these
-/// would take a port between this look and the server's start.
-fn ports() -> [u16; 4] {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let begin = std::process::id() % 3_000 * 4;
-    let next = || 10_000 + ((begin + NEXT.fetch_add(1, Ordering::Relaxed)) % 12_000) as u16;
-    std::array::from_fn(|_| {
-        loop {
-            let port = next();
-            if is_free(port) && is_free(port + 10_000) {
-                return port;
-            }
-        }
-    })
-}
-
 impl Seaweed {
     /// Starts a server with an empty bucket. None, with a word on stderr: this machine cannot have one.
     pub fn start(bucket: &str) -> Option<Self> {
@@ -114,7 +98,7 @@ impl Seaweed {
             r#"{{"identities":[{{"name":"t","credentials":[{{"accessKey":"{ACCESS_KEY}","secretKey":"{SECRET_KEY}"}}],"actions":["Admin","Read","Write","List","Tagging"]}}]}}"#
         );
         std::fs::write(dir.path().join("identities.json"), identities).unwrap();
-        let ports = ports();
+        let ports = std::array::from_fn(|_| ports::free_run(GRPC_OFFSET, &[0, GRPC_OFFSET]));
         let child = run(weed, dir.path(), ports);
         let server = Self { child, weed: weed.to_owned(), dir, ports, _turn: turn };
         server.wait(bucket);

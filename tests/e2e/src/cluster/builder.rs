@@ -9,9 +9,10 @@ use flotilla_env::Environment;
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 
+use super::limiter::{self, Weight};
 use super::process::{NodePlan, NodeProcess};
-use super::{Cluster, ports, turns};
-use crate::proxy::{Proxy, Weather};
+use super::{Cluster, ports};
+use crate::proxy::{LinkFaults, Proxy};
 
 /// How often a cluster is tried again on other ports, since another process took one of them in between.
 const PORT_TRIES: usize = 5;
@@ -29,8 +30,9 @@ pub struct Builder {
     zones: Vec<String>,
     settings: BTreeMap<String, String>,
     variables: Vec<(String, String)>,
-    weather: Option<Weather>,
+    link_faults: Option<LinkFaults>,
     http: bool,
+    weight: Option<Weight>,
 }
 
 impl Default for Builder {
@@ -44,7 +46,17 @@ impl Default for Builder {
         ];
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_string())).into();
         let (zones, variables) = Default::default();
-        Self { nodes: 3, controllers: 3, shards: 10, zones, settings, variables, weather: None, http: false }
+        Self {
+            nodes: 3,
+            controllers: 3,
+            shards: 10,
+            zones,
+            settings,
+            variables,
+            link_faults: None,
+            http: false,
+            weight: None,
+        }
     }
 }
 
@@ -96,9 +108,9 @@ impl Builder {
         self.setting("bulk_bytes_min", 300)
     }
 
-    /// Every connection, of clients and between nodes, goes through a proxy with this weather.
-    pub fn weather(self, weather: Weather) -> Self {
-        Self { weather: Some(weather), ..self }
+    /// Every connection, of clients and between nodes, goes through a proxy that injects these faults.
+    pub fn link_faults(self, link_faults: LinkFaults) -> Self {
+        Self { link_faults: Some(link_faults), ..self }
     }
 
     /// Every node serves HTTP as well, for [`Cluster::http`].
@@ -106,9 +118,15 @@ impl Builder {
         Self { http: true, ..self }
     }
 
-    /// Starts the processes, waits until the controller leads and knows all nodes. Waits for its turn first.
+    /// The weight of the test for the [`limiter`]. The default is light, or medium for five or more nodes.
+    pub fn weight(self, weight: Weight) -> Self {
+        Self { weight: Some(weight), ..self }
+    }
+
+    /// Starts the processes, waits until the controller leads and knows all nodes. Waits for the limiter first.
     pub async fn start(self) -> Cluster {
-        let turn = turns::take().await;
+        let weight = self.weight.unwrap_or(if self.nodes < 5 { Weight::Light } else { Weight::Medium });
+        let permit = limiter::acquire(weight).await;
         let env = Environment::real();
         for attempt in 1..=PORT_TRIES {
             let dir = tempfile::Builder::new().prefix("flotilla-").disable_cleanup(keeps()).tempdir();
@@ -118,7 +136,7 @@ impl Builder {
                 assert!(attempt < PORT_TRIES && why.contains("cannot listen"), "{why}");
                 continue;
             }
-            let cluster = Cluster { nodes, proxies, dir, env, _turn: turn };
+            let cluster = Cluster { nodes, proxies, dir, env, _permit: permit };
             cluster.wait_born().await;
             return cluster;
         }
@@ -131,9 +149,9 @@ impl Builder {
         let listen: BTreeMap<u64, String> =
             ids.clone().map(|node| (node, format!("127.0.0.1:{}", ports::free()))).collect();
         let mut proxies = BTreeMap::new();
-        if let Some(weather) = self.weather {
+        if let Some(link_faults) = self.link_faults {
             for (node, address) in &listen {
-                proxies.insert(*node, Proxy::start(address.clone(), weather).await);
+                proxies.insert(*node, Proxy::start(address.clone(), link_faults).await);
             }
         }
         let advertise = |node: u64| match proxies.get(&node) {

@@ -10,7 +10,7 @@
 //!   finish(): replicas have equal digests, no node panicked, none died unasked   (verify)
 //! ```
 //!
-//! * Real RocksDB, real fsync, real gRPC on loopback. Two clusters run at a time (turns).
+//! * Real RocksDB, real fsync, real gRPC on loopback. [`limiter`] bounds how many clusters run at a time.
 //! * Dropping a cluster kills its processes, by their ids; a failing test prints the end of each log.
 //!   `KEEP_CLUSTERS=1` leaves the directories where they are.
 //! * A fault is proved to have fired where it is made: a killed process has died, a paused one is stopped.
@@ -23,9 +23,8 @@ mod builder;
 mod eventually;
 mod grpc;
 mod http;
-pub mod ports;
+pub mod limiter;
 mod process;
-pub mod turns;
 pub mod verify;
 mod view;
 pub mod wait;
@@ -37,11 +36,11 @@ use std::time::Duration;
 use flotilla_client::{Client, ClientOptions};
 use flotilla_env::Environment;
 use tempfile::TempDir;
-use tokio::sync::SemaphorePermit;
 
 pub use admin::{Groups, key_of, new_groups, shards_of};
 pub use builder::{Builder, TINY_SNAPSHOT_ENTRIES};
 pub use eventually::eventually;
+pub use flotilla_test_support::ports;
 pub use grpc::Wish;
 pub use process::{NodePlan, NodeProcess};
 pub use view::{Seen, View};
@@ -59,7 +58,7 @@ pub struct Cluster {
     // After the processes: they must be gone before their directory goes.
     dir: TempDir,
     env: Environment,
-    _turn: SemaphorePermit<'static>,
+    _permit: limiter::Permit,
 }
 
 impl Cluster {
@@ -88,7 +87,7 @@ impl Cluster {
         &self.env
     }
 
-    /// The proxy before a node, in a cluster with weather.
+    /// The proxy before a node, in a cluster with link faults.
     pub fn proxy(&self, node: u64) -> &Proxy {
         self.proxies.get(&node).unwrap_or_else(|| panic!("there is no proxy before node {node}"))
     }

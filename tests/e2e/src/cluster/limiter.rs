@@ -1,0 +1,84 @@
+//! Limits how many tests run processes at the same time, weighted by the CPU they use.
+//!
+//! Most tests mostly wait, so several can share a small machine. A CPU-starved cluster, however, holds spurious
+//! elections and misses deadlines. Every test therefore holds a [`Permit`] while its processes run.
+//! [`Builder::start`](super::Builder::start) acquires one; a test that needs a greater weight than that, or that
+//! starts processes in another way, calls [`acquire`] first.
+
+use std::cell::RefCell;
+use std::sync::{Arc, LazyLock, Weak};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// The total weight that may run for each CPU.
+const WEIGHT_PER_CPU: usize = 6;
+/// With two CPUs every weight fits. Beyond four, the disk that all nodes fsync to is the limit.
+const CPUS_MIN: usize = 2;
+const CPUS_MAX: usize = 4;
+/// The limit on open files to ask for. Several tests at once hold a thousand connections each.
+const OPEN_FILES: u64 = 1 << 16;
+
+/// How much of the machine a test uses.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Weight {
+    /// A small cluster that is mostly idle. Six fit on two CPUs.
+    Light = 2,
+    /// Five or more nodes, megabytes of data, or steady traffic. Four fit on two CPUs.
+    Medium = 3,
+    /// Saturates a CPU, or asserts on speed. One fits on two CPUs, beside one medium or two light tests.
+    Heavy = 8,
+}
+
+/// A test's share of the machine. It is released when the last clone is dropped.
+pub type Permit = Arc<SemaphorePermit<'static>>;
+
+static CAPACITY: LazyLock<Semaphore> = LazyLock::new(|| {
+    raise_open_files_limit();
+    let cpus = std::thread::available_parallelism().map_or(CPUS_MIN, usize::from);
+    Semaphore::new(cpus.clamp(CPUS_MIN, CPUS_MAX) * WEIGHT_PER_CPU)
+});
+
+thread_local! {
+    /// The permit of the test that runs on this thread.
+    static HELD: RefCell<Weak<SemaphorePermit<'static>>> = const { RefCell::new(Weak::new()) };
+}
+
+/// Waits, in order of arrival, until `weight` fits beside the tests that are running.
+///
+/// A test that already holds a permit gets the same one again, whatever the weight: tests that each waited for a
+/// second permit would deadlock. A test is identified by its thread, so call this from the body of the test, not
+/// from a spawned task.
+pub async fn acquire(weight: Weight) -> Permit {
+    if let Some(held) = HELD.with_borrow(Weak::upgrade) {
+        return held;
+    }
+    let permit = Arc::new(CAPACITY.acquire_many(weight as u32).await.expect("the semaphore is never closed"));
+    HELD.set(Arc::downgrade(&permit));
+    permit
+}
+
+fn raise_open_files_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.map_or(OPEN_FILES, |maximum| maximum.min(OPEN_FILES));
+    if current.is_some_and(|current| current < wanted) {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
+            .expect("it is within the hard limit");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_test_holds_one_permit_however_often_it_asks() {
+        let capacity = CAPACITY.available_permits();
+        let first = acquire(Weight::Heavy).await;
+        let second = acquire(Weight::Light).await;
+        drop(first);
+        assert_eq!(CAPACITY.available_permits(), capacity - Weight::Heavy as usize);
+        drop(second);
+        assert_eq!(CAPACITY.available_permits(), capacity);
+    }
+}

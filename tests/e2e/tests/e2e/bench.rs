@@ -1,0 +1,118 @@
+//! `flotilla-lab bench` against a real cluster: what scripts lean on is there, figures fit together, and what was
+//! acknowledged is checked, also while a leader is killed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_e2e::cluster::binary::{Down, local};
+use flotilla_e2e::cluster::limiter::{self, Weight};
+use flotilla_e2e::cluster::{Cluster, binary, ports};
+use serde_json::Value;
+
+const NODES: &str = "1,2,3";
+
+async fn cluster() -> Arc<Cluster> {
+    let cluster = Arc::new(Cluster::builder().shards(16).weight(Weight::Medium).start().await);
+    let groups = [format!("1={NODES}"), format!("2={NODES}")];
+    cluster.flotilla(&["ctl", "join", &groups[0], &groups[1], "--wait"]).await.expect(0, &[]);
+    cluster
+}
+
+/// A short run on few keys; its report.
+async fn bench(cluster: &Cluster, more: &[&str]) -> Value {
+    let few = ["--json", "--keys", "200", "--value-size", "64", "--warm-up", "200ms", "--clients", "8"];
+    let arguments = [&["bench"], &few[..], more].concat();
+    cluster.lab(&arguments).await.expect(0, &[]).json()
+}
+
+fn number(report: &Value, field: &str) -> f64 {
+    report[field].as_f64().unwrap_or_else(|| panic!("{field} is no number in {report}"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_operation_is_measured_and_checked() {
+    let cluster = cluster().await;
+    for op in ["put", "get", "append", "mixed", "scan"] {
+        let report = bench(&cluster, &["--op", op, "--duration", "1s"]).await;
+        assert_eq!((report["target"].as_str(), report["op"].as_str()), (Some("flotilla"), Some(op)));
+        assert_eq!((number(&report, "clients"), number(&report, "errors")), (8.0, 0.0), "{report}");
+        let (ops, seconds) = (number(&report, "ops"), number(&report, "seconds"));
+        assert!(ops > 0.0 && (0.9..10.0).contains(&seconds), "{report}");
+        assert!((number(&report, "ops_per_s") * seconds / ops - 1.0).abs() < 0.01, "{report}");
+        let latencies = ["p50_us", "p99_us", "max_us"].map(|field| number(&report, field));
+        assert!(latencies.is_sorted() && latencies[0] > 0.0, "{report}");
+        assert!(number(&report, "checks") > 0.0 && number(&report, "violations") == 0.0, "{report}");
+        assert!(number(&report, "server_cpu_us_per_op") > 0.0, "the nodes are on this machine: {report}");
+        assert!(number(&report["disk"], "fsync_p50_us") > 0.0 && number(&report["machine"], "cores") > 0.0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_silent_leader_is_a_gap_that_everybody_on_the_schedule_feels() {
+    let cluster = cluster().await;
+    let running = cluster.clone();
+    let run = tokio::spawn(async move { bench(&running, &["--rate", "100", "--duration", "12s"]).await });
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert!(!run.is_finished());
+    let leader = cluster.wait_leader(1).await;
+    // One that is killed is replaced too soon for this.
+    cluster.node(leader).pause();
+    cluster.wait_leader_other_than(1, leader).await;
+    cluster.node(leader).resume();
+    let report = run.await.expect("the run ends");
+    assert_eq!(number(&report, "violations"), 0.0, "{report}");
+    // Half of the shards had no leader for an election's time.
+    assert!(number(&report, "max_us") > 100_000.0, "{report}");
+    // Everybody on the schedule is accounted for: served, refused, or never sent because nobody was free.
+    let [ops, errors, unstarted] = ["ops", "errors", "unstarted"].map(|field| number(&report, field));
+    assert!((1199.0..=1201.0).contains(&(ops + errors + unstarted)) && ops > 100.0, "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moves_are_measured() {
+    let cluster = cluster().await;
+    let arguments = ["bench", "move", "--json", "--moves", "2", "--shard-bytes", "2000000", "--peace", "1s"];
+    let rates = ["--rate", "100", "--other-rate", "100"];
+    let report = cluster.lab(&[&arguments[..], &rates].concat()).await.expect(0, &[]).json();
+    assert_eq!((number(&report, "moves"), number(&report, "bytes")), (2.0, 4_000_000.0), "{report}");
+    let positive = ["mb_per_s", "pause_p50_ms", "pause_max_ms", "other_gap_max_ms", "baseline_gap_max_ms"];
+    assert!(positive.iter().all(|field| number(&report, field) > 0.0), "{report}");
+    let of_groups = ["group_gap_p50_ms", "group_gap_max_ms", "baseline_group_gap_max_ms"];
+    let late = ["hiccup_max_ms", "baseline_hiccup_max_ms"];
+    assert!(late.iter().all(|field| number(&report, field) > 0.0), "no nap ends on the dot: {report}");
+    assert!(of_groups.iter().all(|field| number(&report, field) > 0.0), "{report}");
+    assert!(number(&report, "pause_p50_ms") <= number(&report, "pause_max_ms"), "{report}");
+    assert!(number(&report, "checks") > 1000.0 && number(&report, "violations") == 0.0, "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_moves_are_measured_and_their_rows_read_back() {
+    let cluster = cluster().await;
+    let arguments = ["bench", "move", "--idle", "--moves", "2", "--shard-bytes", "819200", "--peace", "10ms"];
+    let run = async |more| cluster.lab(&[&arguments[..], &[more]].concat()).await;
+    let report = run("--json").await.expect(0, &[]).json();
+    assert_eq!((number(&report, "bytes"), number(&report, "checks")), (1_638_400.0, 100.0), "{report}");
+    assert!(number(&report, "mb_per_s") > 0.0 && number(&report, "memory_mib") >= 0.0, "{report}");
+    let lost = "{bench-move}fill-0000000007";
+    cluster.flotilla(&["delete", lost]).await.expect(0, &[]);
+    run("--filled").await.expect(1, &[lost, "it is not there"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarts_are_measured() {
+    let _permit = limiter::acquire(Weight::Medium).await;
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let dir = home.path().join("cluster");
+    let base = ports::free_run(204, &[1, 2, 3, 101, 102, 103, 201, 202, 203]);
+    let _down = Down(&dir);
+    local("up", &dir, &["--base-port", &base.to_string(), "--shards", "8", "--detach"]).await.expect(0, &[]);
+    let endpoints = [1, 2, 3].map(|node| format!("127.0.0.1:{}", base + node)).join(",");
+    let place = ["bench", "restart", "--endpoints", &endpoints, "--dir", dir.to_str().expect("UTF-8")];
+    let what = ["--json", "--writers", "1", "--transfers", "2", "--rounds", "1", "--kills", "1"];
+    let report = binary::lab(&[&place[..], &what].concat()).await.expect(0, &[]).json();
+    for (event, count) in [("baseline", 6.0), ("transfer", 2.0), ("restart", 3.0), ("kill", 1.0)] {
+        let gaps = ["gap_p50_ms", "gap_max_ms"].map(|field| number(&report[event], field));
+        assert!(number(&report[event], "count") == count && gaps[0] > 0.0 && gaps.is_sorted(), "{report}");
+    }
+    assert!(number(&report, "writes") > 0.0 && number(&report, "violations") == 0.0, "{report}");
+}

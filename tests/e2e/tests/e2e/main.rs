@@ -1,0 +1,19 @@
+//! End-to-end tests: real `flotilla` processes, with real RocksDB and real gRPC on loopback.
+//!
+//! Run them with `cargo test --workspace --test e2e --test cli --test lab`, which also builds the two binaries.
+//! All tests are threads of this one process, so a test must not change its environment or working directory,
+//! takes its ports from `cluster::ports`, and starts no process without a permit of `cluster::limiter`.
+
+mod bad_input;
+mod bench;
+mod chaos;
+mod controller;
+mod hostile;
+mod interrupted_moves;
+mod locks;
+mod migration;
+mod moves;
+mod replicas;
+mod restart;
+mod shards;
+mod word_list;

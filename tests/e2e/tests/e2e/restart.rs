@@ -1,0 +1,153 @@
+//! Scenario F20: nodes are restarted one after the other under load. Nothing acknowledged is lost, nothing is refused, and every leader hands
+//! over before it goes. (How long clients wait is measured by `flotilla-lab bench restart`: on a machine that runs tests it says little.)
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use flotilla_client::Client;
+use flotilla_e2e::cluster::limiter::{self, Weight};
+use flotilla_e2e::cluster::{Cluster, eventually, key_of, shards_of};
+use flotilla_e2e::load::Appenders;
+use flotilla_e2e::raw;
+use flotilla_proto::kv_v1::{Code, CommandRequest};
+use tokio::task::JoinSet;
+
+const ALL: &[u64] = &[1, 2, 3];
+/// Writes one key in a loop; gives the longest time between two acknowledgements, and what failed.
+async fn write(client: Client, key: String, stop: Arc<AtomicBool>) -> (Duration, Vec<String>) {
+    let (mut longest, mut failed, mut last) = (Duration::ZERO, Vec::new(), Instant::now());
+    while !stop.load(Ordering::Relaxed) {
+        match client.put(key.clone(), "value").await {
+            Ok(_) => {
+                longest = longest.max(last.elapsed());
+                last = Instant::now();
+            }
+            Err(error) => failed.push(error.to_string()),
+        }
+    }
+    (longest, failed)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn f20_a_rolling_restart_loses_nothing_and_hands_over() {
+    let _permit = limiter::acquire(Weight::Medium).await;
+    let cluster = Cluster::builder().shards(6).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, ALL), (2, ALL), (3, ALL)]).await;
+    let config = cluster.config(&client).await;
+    let appenders = Appenders::start(&cluster, 3).await;
+    let (stop, mut writers) = (Arc::<AtomicBool>::default(), JoinSet::new());
+    for gid in [1, 2, 3] {
+        let key = key_of(shards_of(&config, gid)[0], 6, 0);
+        writers.spawn(write(cluster.client().await, key, stop.clone()));
+    }
+    appenders.more(30).await;
+    let mut handed_over = 0;
+    for node in ALL {
+        let led = led_by(&cluster, *node).await;
+        handed_over += led;
+        let before = Instant::now();
+        cluster.stop(&[*node]).await;
+        println!("node {node} led {led}, stopped within {:?}", before.elapsed());
+        let said = cluster.node(*node).log_text().matches("leadership handed over").count();
+        assert_eq!(said, led, "node {node} led {led} groups, and handed over {said}");
+        appenders.more(10).await;
+        cluster.restart(&[*node]);
+        cluster
+            .wait_view("every replica follows a leader", |view| {
+                let well = |gid: u64| view.replicas(gid).filter(|seen| seen.replica.leader_node != 0).count();
+                let counts = [0, 1, 2, 3].map(well);
+                if counts == [3; 4] { Ok(()) } else { Err(format!("{counts:?}")) }
+            })
+            .await;
+        appenders.more(10).await;
+    }
+    assert!(handed_over > 0, "no node led anything: this proves nothing");
+    stop.store(true, Ordering::Relaxed);
+    while let Some(writer) = writers.join_next().await {
+        let (longest, failed) = writer.expect("a writer does not panic");
+        println!("longest gap {longest:?}");
+        assert!(failed.is_empty(), "{failed:?}");
+    }
+    appenders.stop_and_judge(&client).await;
+    cluster.wait_settled(&client).await;
+    cluster.finish().await;
+}
+
+/// Callers without the library's retries: no write takes effect whose call was merely cut off.
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_in_flight_are_answered_before_a_node_stops() {
+    const CALLERS: u64 = 32;
+    let _permit = limiter::acquire(Weight::Medium).await;
+    let cluster = Cluster::builder().shards(4).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, ALL)]).await;
+    let leader = cluster.wait_leader(1).await;
+    let placed = cluster.flotilla(&["ctl", "transfer-leader", "1", &leader.to_string()]).await;
+    placed.expect(0, &[]);
+    let (all, mut callers) = (Arc::<AtomicU64>::default(), JoinSet::new());
+    for caller in 1..=CALLERS {
+        let (mut kv, all, key) = (cluster.kv(leader), all.clone(), format!("caller-{caller}"));
+        callers.spawn(async move {
+            let (mut done, mut is_unknown) = (0, false);
+            loop {
+                let append = raw::append(raw::write_id(caller, done + 1), &key, "x");
+                let Ok(answer) = kv.command(CommandRequest { gid: 1, ..append }).await else {
+                    return (key, done, is_unknown);
+                };
+                match answer.into_inner().reply.expect("a reply").code() {
+                    Code::Ok => {
+                        (done, is_unknown) = (done + 1, false);
+                        all.fetch_add(1, Ordering::Relaxed);
+                    }
+                    code => is_unknown |= code == Code::Timeout,
+                }
+            }
+        });
+    }
+    eventually("the callers write", Duration::from_secs(30), async || match all.load(Ordering::Relaxed) {
+        done if done < 20 * CALLERS => Err(format!("{done} writes")),
+        _ => Ok(()),
+    })
+    .await;
+    cluster.stop(&[leader]).await;
+    for (key, done, is_unknown) in callers.join_all().await {
+        let stored =
+            client.get(key.clone()).await.expect("a read").map_or(0, |found| found.value.len() as u64);
+        assert!(
+            stored == done || is_unknown && stored == done + 1,
+            "{key}: {stored} stored, {done} answered"
+        );
+    }
+    cluster.restart(&[leader]);
+    cluster.wait_settled(&client).await;
+    cluster.finish().await;
+}
+
+/// The connections of a killed process end with it: the others need not wait until its lease is over, and then until one of them loses
+/// its patience. That would take seven seconds here.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_leader_is_replaced_at_once() {
+    let patient = Cluster::builder().shards(4).setting("election_min_ms", 3000);
+    let cluster = patient.setting("election_max_ms", 4000).start().await;
+    let client = cluster.client().await;
+    cluster.join(&client, &[(1, ALL)]).await;
+    client.put("key", "before").await.expect("a write");
+    let leader = cluster.view().await.leader(1).map(|seen| seen.node).expect("somebody leads");
+    let killed = Instant::now();
+    cluster.kill9(&[leader]);
+    client.put("key", "after").await.expect("a write at the next leader");
+    let waited = killed.elapsed();
+    println!("writes went on after {waited:?}");
+    assert!(waited < Duration::from_secs(3), "writes went on after {waited:?}");
+    cluster.restart(&[leader]);
+    cluster.wait_settled(&client).await;
+    cluster.finish().await;
+}
+
+/// How many groups a node leads.
+async fn led_by(cluster: &Cluster, node: u64) -> usize {
+    let view = cluster.view().await;
+    [0, 1, 2, 3].iter().filter(|gid| view.leader(**gid).is_some_and(|seen| seen.node == node)).count()
+}
