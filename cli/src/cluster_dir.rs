@@ -175,8 +175,7 @@ pub fn refuse_strangers(path: &Path) -> Result<()> {
 fn parse(text: &str) -> Result<Record> {
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| damaged(&error))?;
     let format = table.get("format").and_then(toml::Value::as_integer);
-    if format.is_some_and(|format| format > i64::from(FORMAT)) {
-        let format = format.unwrap_or_default();
+    if let Some(format) = format.filter(|format| *format > i64::from(FORMAT)) {
         return Err(exit::no(format!(
             "a newer flotilla wrote this directory (format {format}, this one knows {FORMAT}): use that version"
         )));

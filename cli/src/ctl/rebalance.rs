@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use flotilla_client::Client;
-use flotilla_proto::ctrl_v1::{GroupLoad, Move, PlanRebalanceResponse, PlannedMove};
+use flotilla_proto::ctrl_v1::{GroupLoad, Move, PlanRebalanceResponse, PlannedMove, Spread};
 use serde_json::{Value, json};
 
 use super::settle;
@@ -39,7 +39,7 @@ pub async fn run(common: &Common, client: &Client, args: RebalanceArgs) -> Resul
         return show(common, &plan, 0);
     }
     if !common.json {
-        output::raw(&[text(&plan).as_bytes()])?;
+        output::raw(&[text(&plan)?.as_bytes()])?;
     }
     let (mut base, mut moved) = (plan.config, 0);
     for step in plan.moves.chunks(usize::try_from(args.at_a_time)?) {
@@ -62,42 +62,45 @@ pub async fn run(common: &Common, client: &Client, args: RebalanceArgs) -> Resul
 }
 
 fn show(common: &Common, plan: &PlanRebalanceResponse, moved: usize) -> Result<()> {
-    if common.json { output::json(&as_json(plan, moved)) } else { output::raw(&[text(plan).as_bytes()]) }
+    if common.json { output::json(&as_json(plan, moved)?) } else { output::raw(&[text(plan)?.as_bytes()]) }
 }
 
-fn as_json(plan: &PlanRebalanceResponse, moved: usize) -> Value {
-    let spread = |spread: Option<flotilla_proto::ctrl_v1::Spread>| {
-        let spread = spread.unwrap_or_default();
-        json!({ "heaviest": spread.heaviest as f64 / 1000.0, "lightest": spread.lightest as f64 / 1000.0 })
-    };
+/// The spread of the groups' weights before and after the plan.
+fn spreads(plan: &PlanRebalanceResponse) -> Result<(Spread, Spread)> {
+    plan.before.zip(plan.after).context("the controller's plan lacks the weights of the groups")
+}
+
+fn as_json(plan: &PlanRebalanceResponse, moved: usize) -> Result<Value> {
+    let (before, after) = spreads(plan)?;
+    let spread = |spread: Spread| json!({ "heaviest": spread.heaviest as f64 / 1000.0, "lightest": spread.lightest as f64 / 1000.0 });
     let one =
         |one: &PlannedMove| json!({ "shard": one.shard, "from": one.from, "to": one.to, "bytes": one.bytes });
     let group = |group: &GroupLoad| {
         let ops = group.milli_ops as f64 / 1000.0;
         json!({ "gid": group.gid, "shards": group.shards, "bytes": group.bytes, "ops_per_s": ops })
     };
-    json!({
+    Ok(json!({
         "config": plan.config,
         "moves": plan.moves.iter().map(one).collect::<Vec<_>>(),
         "bytes": bytes(plan),
         "moved": moved,
-        "before": spread(plan.before),
-        "after": spread(plan.after),
+        "before": spread(before),
+        "after": spread(after),
         "groups": plan.groups.iter().map(group).collect::<Vec<_>>(),
-    })
+    }))
 }
 
 fn bytes(plan: &PlanRebalanceResponse) -> u64 {
     plan.moves.iter().map(|one| one.bytes).sum()
 }
 
-fn text(plan: &PlanRebalanceResponse) -> String {
+fn text(plan: &PlanRebalanceResponse) -> Result<String> {
     let mut groups = table([">group", ">shards", ">bytes", ">operations/s"]);
     for group in &plan.groups {
         let ops = format!("{:.1}", group.milli_ops as f64 / 1000.0);
         groups.add_row([group.gid.to_string(), group.shards.to_string(), size(group.bytes), ops]);
     }
-    let (before, after) = (plan.before.unwrap_or_default(), plan.after.unwrap_or_default());
+    let (before, after) = spreads(plan)?;
     let percent = |thousandths: u64| format!("{} %", thousandths / 10);
     let mut text = table::text(&groups);
     text += &format!(
@@ -106,14 +109,14 @@ fn text(plan: &PlanRebalanceResponse) -> String {
         percent(before.lightest)
     );
     if plan.moves.is_empty() {
-        return text + "nothing to move\n";
+        return Ok(text + "nothing to move\n");
     }
     let mut moves = table([">shard", ">from", ">to", ">bytes"]);
     for one in &plan.moves {
         moves.add_row([one.shard.to_string(), one.from.to_string(), one.to.to_string(), size(one.bytes)]);
     }
     text += &format!("\n{}\n{} shards, {} to move", table::text(&moves), plan.moves.len(), size(bytes(plan)));
-    text + &format!("; then heaviest {}, lightest {}\n", percent(after.heaviest), percent(after.lightest))
+    Ok(text + &format!("; then heaviest {}, lightest {}\n", percent(after.heaviest), percent(after.lightest)))
 }
 
 #[cfg(test)]
@@ -125,18 +128,19 @@ mod tests {
         let plan = PlanRebalanceResponse {
             config: 7,
             moves: vec![PlannedMove { shard: 3, from: 1, to: 2, bytes: 2048 }],
-            before: Some(flotilla_proto::ctrl_v1::Spread { heaviest: 1500, lightest: 500 }),
-            after: Some(flotilla_proto::ctrl_v1::Spread { heaviest: 1040, lightest: 960 }),
+            before: Some(Spread { heaviest: 1500, lightest: 500 }),
+            after: Some(Spread { heaviest: 1040, lightest: 960 }),
             groups: vec![GroupLoad { gid: 1, shards: 9, bytes: 10, milli_ops: 1500 }],
             ..PlanRebalanceResponse::default()
         };
-        let text = text(&plan);
+        assert!(text(&PlanRebalanceResponse { after: None, ..plan.clone() }).is_err());
+        let text = text(&plan).unwrap();
         for words in
             ["heaviest group 150 %", "1 shards, 2.0 KiB to move", "then heaviest 104 %, lightest 96 %"]
         {
             assert!(text.contains(words), "{words:?} is not in\n{text}");
         }
-        assert_eq!(as_json(&plan, 0)["groups"][0]["ops_per_s"], 1.5);
-        assert_eq!(as_json(&plan, 0)["bytes"], 2048);
+        assert_eq!(as_json(&plan, 0).unwrap()["groups"][0]["ops_per_s"], 1.5);
+        assert_eq!(as_json(&plan, 0).unwrap()["bytes"], 2048);
     }
 }

@@ -10,7 +10,7 @@ use crate::table;
 
 /// Everything there is to say, secrets excepted: there are none in a record.
 pub fn json(record: &Record, work: &[WorkResponse]) -> Value {
-    let mut value = serde_json::to_value(View::of(record)).unwrap_or_default();
+    let mut value = json!(View::of(record));
     let nodes: Vec<Value> = work.iter().map(node).collect();
     value["work"] = nodes.into();
     value
