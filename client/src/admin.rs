@@ -148,7 +148,7 @@ impl Admin {
     /// The directory as it is now.
     pub async fn directory(&self) -> Result<Directory, ClientError> {
         let answer = self.ask(QueryRequest { num: None, directory: true, stale: false }).await?;
-        Ok(answer.directory.unwrap_or_default())
+        Ok(answer.directory.expect("`Question::judge` accepts no reply that lacks a requested directory"))
     }
 
     /// The configuration and directory, now and whenever this client learns of a change.
@@ -327,8 +327,11 @@ impl Exchange for Asked {
             shared.topology.controllers(&leader.controllers);
             return of_leader(leader);
         }
-        let response = answer.response.unwrap_or_default();
+        let Some(response) = answer.response else {
+            return Verdict::Unknown { why: "the reply has neither a result nor a leader".to_owned() };
+        };
         match response.code() {
+            Code::Unspecified => Verdict::unknown_code(response.code),
             Code::Ok => Verdict::Done(response),
             // Definite also after an attempt that was lost: the controller remembers it then, and tells that one the same.
             Code::Refused if matches!(self.change, Change::Lock(_)) => Verdict::Done(response),

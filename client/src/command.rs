@@ -28,6 +28,9 @@ impl Exchange for Command<'_> {
 
     async fn attempt(&self, shared: &Shared, target: &Target) -> Verdict<Reply> {
         match self.ask(shared, target).await {
+            Ok(reply) if reply.is_outcome() && !self.is_complete(&reply) => Verdict::Unknown {
+                why: "the reply lacks the outcome of an operation of the batch".to_owned(),
+            },
             Ok(reply) => {
                 self.hear_the_time(&reply);
                 of_reply(reply)
@@ -47,6 +50,13 @@ impl Command<'_> {
             timeout_ms: target.server_ms(now),
         };
         shared.pipe(&target.address)?.call(request, target.until).await
+    }
+
+    /// Returns whether the reply to a batch has an outcome for each operation, up to a failed compare.
+    fn is_complete(&self, reply: &Reply) -> bool {
+        let Some(Kind::Batch(batch)) = &self.op.kind else { return true };
+        reply.batch.iter().all(Reply::is_outcome)
+            && (reply.code() == Code::CompareFailed || reply.batch.len() == batch.ops.len())
     }
 
     /// Writes are stamped with the leader's clock; the time that comes with a read may be old. A refusal may be about the time.

@@ -28,6 +28,11 @@ pub(crate) enum Verdict<T> {
 }
 
 impl<T> Verdict<T> {
+    /// A missing or unknown code says neither that the request was applied nor that it was refused.
+    pub fn unknown_code(code: i32) -> Self {
+        Self::Unknown { why: format!("the reply has the unknown code {code}") }
+    }
+
     /// The same verdict in a call that is answered otherwise. (`Done` here is a refusal that refuses nothing.)
     pub fn without_answer<U>(self) -> Verdict<U> {
         match self {
@@ -66,6 +71,7 @@ pub(crate) fn of_reply(reply: Reply) -> Verdict<Reply> {
             why,
         },
         Code::Timeout => Verdict::Unknown { why },
+        Code::Unspecified => Verdict::unknown_code(reply.code),
         code => Verdict::Refused { code, gid: reply.gid, message: why },
     }
 }

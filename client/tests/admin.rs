@@ -13,7 +13,7 @@ use flotilla_types::{GroupId, ShardId};
 use tonic::Status;
 
 fn done(config: u64) -> AdminResponse {
-    AdminResponse { leader: None, response: Some(Response { config, token: 4, ..Response::default() }) }
+    AdminResponse { leader: None, response: Some(Response { config, token: 4, ..Response::ok() }) }
 }
 
 fn refused(code: Code, message: &str) -> AdminResponse {
@@ -150,4 +150,18 @@ async fn every_node_is_asked_for_its_status() {
     assert!(failure.to_string().contains(&dead), "{failure}");
     let digests = client.digests(1).await;
     assert_eq!((digests[0].node, digests[0].answer.as_ref().unwrap().digest), (1, 4));
+}
+
+#[tokio::test]
+async fn a_missing_response_or_unknown_code_leaves_the_outcome_of_a_change_unknown() {
+    let (_world, node) = World::single().await;
+    let admin = connect(&[&node]).await.with_timeout(Duration::from_millis(300)).admin();
+    for code in [None, Some(0), Some(999)] {
+        let response = code.map(|code| Response { code, ..Response::ok() });
+        node.on_admin(move |_, _| Ok(AdminResponse { leader: None, response: response.clone() }));
+        let error = admin.leave([GroupId(1)]).await.unwrap_err();
+        assert!(error.is_indeterminate(), "{code:?}: {error}");
+        let error = admin.lock("l", "me", Duration::from_secs(1), Duration::ZERO).await.unwrap_err();
+        assert!(error.is_indeterminate(), "{code:?}: {error}");
+    }
 }

@@ -59,6 +59,31 @@ async fn a_write_without_an_answer_is_unknown() {
 }
 
 #[tokio::test]
+async fn a_missing_reply_or_unknown_code_leaves_the_outcome_of_a_write_unknown() {
+    let (_world, node) = World::single().await;
+    let client = connect(&[&node]).await.with_timeout(Duration::from_millis(300));
+    for code in [None, Some(0), Some(999)] {
+        node.on(move |_, command| code.map_or(Act::Empty, |code| Act::Reply(Reply { code, ..ok(command) })));
+        let asked = node.seen().len();
+        let error = client.put("k", "v").await.unwrap_err();
+        assert!(error.is_indeterminate() && node.seen().len() > asked, "{code:?}: {error}");
+        let error = client.get("k").await.unwrap_err();
+        assert!(!error.is_indeterminate(), "a read changes nothing: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_batch_reply_that_lacks_an_outcome_is_unknown() {
+    let (_world, node) = World::single().await;
+    let client = connect(&[&node]).await.with_timeout(Duration::from_millis(300));
+    for batch in [vec![Reply::ok()], vec![Reply::ok(), Reply::default()]] {
+        node.on(move |_, command| Act::Reply(Reply { batch: batch.clone(), ..ok(command) }));
+        let error = client.batch(Batch::new().put("{a}1", "x").put("{a}2", "y")).await.unwrap_err();
+        assert!(error.is_indeterminate(), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn a_refusal_is_definite_only_if_nothing_was_lost_before() {
     let (_world, node) = World::single().await;
     node.on(|_, _| Act::Reply(refuse(Code::ReadOnly, 1)));

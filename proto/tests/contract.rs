@@ -385,6 +385,17 @@ fn enumerations_are_as_the_contract_says() {
 }
 
 #[test]
+fn a_missing_or_unknown_code_is_not_a_success() {
+    for code in [0, 999, -1] {
+        let reply = kv::Reply { code, ..kv::Reply::default() };
+        assert_eq!((reply.code(), reply.is_outcome()), (kv::Code::Unspecified, false));
+        assert_eq!(ctrl::Response { code, ..ctrl::Response::default() }.code(), ctrl::Code::Unspecified);
+        let change = migration::ChangeResponse { verdict: code, ..Default::default() };
+        assert_eq!(change.verdict(), migration::Verdict::Unspecified);
+    }
+}
+
+#[test]
 fn a_drifted_message_is_noticed() {
     // A replica read as a lock: other types at the same tags. And a message that leaves a field out.
     assert!(differs("flotilla.ctrl.v1.Lock", &ctrl::Replica { node: 1, member: 2, disk: 3 }).is_some());

@@ -55,7 +55,7 @@ pub(crate) fn ensure(condition: bool, message: impl FnOnce() -> String) -> Resul
 
 /// The verdict as the answer of a state whose latest configuration and revision are these.
 pub(crate) fn response(verdict: Verdict, config: u64, revision: u64) -> Response {
-    let mut response = Response { config, revision, ..Response::default() };
+    let mut response = Response { config, revision, ..Response::ok() };
     match verdict {
         Ok(grant) => {
             response.token = grant.token;

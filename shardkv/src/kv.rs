@@ -281,7 +281,7 @@ impl StateMachine for ShardKv {
 
 /// Done, or done before.
 pub(crate) fn done() -> Reply {
-    Reply::default()
+    Reply::ok()
 }
 
 fn write_state(rows: &mut Txn<'_>, shard: ShardId, state: &ShardState) {

@@ -62,7 +62,7 @@ impl ShardKv {
             Some(row) => match seen(&row, state.time_ms, now_ms) {
                 Seen::Due => return Ok(Answer::TickFirst(shard)),
                 Seen::Expired => absent,
-                Seen::Live => Reply { value: Some(row.value), version: row.version, ..Reply::default() },
+                Seen::Live => Reply { value: Some(row.value), version: row.version, ..Reply::ok() },
             },
         };
         Ok(Answer::Reply(self.served(shard, reply)))
@@ -100,7 +100,7 @@ impl ShardKv {
         } else {
             home.key(Table::Data, &[&range.end])
         };
-        let mut page = Page::new(range, self.served(shard, Reply::default()).config, state.counter);
+        let mut page = Page::new(range, self.served(shard, Reply::ok()).config, state.counter);
         let found = state.has_rows().then(|| rows.scan(&start, &end));
         for row in found.into_iter().flatten() {
             let (key, value) = row?;

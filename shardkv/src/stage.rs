@@ -102,7 +102,7 @@ impl<'s, 'w, 't> Stage<'s, 'w, 't> {
     fn get(&mut self, key: &Bytes) -> Result<Reply, EngineError> {
         Ok(match self.live(key)? {
             None => self.no_key(),
-            Some(row) => Reply { value: Some(row.value.clone()), version: row.version, ..Reply::default() },
+            Some(row) => Reply { value: Some(row.value.clone()), version: row.version, ..Reply::ok() },
         })
     }
 
@@ -154,7 +154,7 @@ impl<'s, 'w, 't> Stage<'s, 'w, 't> {
             },
             (None, Some(_)) => Ok(self.change(&cas.key, None)),
             // Absent as expected, and stays so: nothing changes, so the counter stands still.
-            (None, None) => Ok(Reply { version: self.counter, ..Reply::default() }),
+            (None, None) => Ok(Reply { version: self.counter, ..Reply::ok() }),
         }
     }
 
@@ -198,7 +198,7 @@ impl<'s, 'w, 't> Stage<'s, 'w, 't> {
         let staged = self.keys.get_mut(key).expect("touched before");
         staged.now = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
         staged.changed = true;
-        Reply { version, ..Reply::default() }
+        Reply { version, ..Reply::ok() }
     }
 }
 

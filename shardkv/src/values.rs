@@ -227,11 +227,15 @@ pub(crate) fn sound<T>(decoded: Option<T>, what: &str) -> Result<T, EngineError>
     decoded.ok_or_else(|| EngineError::corrupt(format!("a stored {what} row does not decode")))
 }
 
+/// The codes that a session can record. A session row stores the index into this list, not the protocol's
+/// number. Dumps contain session rows, so the order must never change.
+const STORED_CODES: [Code; 3] = [Code::Ok, Code::NoKey, Code::CompareFailed];
+
 fn code_byte(code: Code) -> u8 {
-    code as i32 as u8
+    let index = STORED_CODES.iter().position(|stored| *stored == code);
+    index.expect("a session records outcomes, never refusals") as u8
 }
 
 fn code_of(byte: u8) -> Option<Code> {
-    let code = Code::try_from(i32::from(byte)).ok()?;
-    matches!(code, Code::Ok | Code::NoKey | Code::CompareFailed).then_some(code)
+    STORED_CODES.get(usize::from(byte)).copied()
 }

@@ -104,7 +104,7 @@ impl ShardTxn<'_, '_> {
         let writes = !batch.ops.iter().filter_map(|op| op.kind.as_ref()).all(is_read_only);
         let max = if writes { self.limits.batch_reads_bytes_max } else { READS_BYTES_MAX };
         let mut read_bytes = 0;
-        let mut all = Reply { version: self.state.counter, ..Reply::default() };
+        let mut all = Reply { version: self.state.counter, ..Reply::ok() };
         for op in batch.ops.iter().filter_map(|op| op.kind.as_ref()) {
             let reply = stage.run(op)?;
             read_bytes += reply.value.as_ref().map_or(0, |value| value.len());

@@ -115,3 +115,18 @@ fn a_newer_format_is_refused() {
     assert_eq!(SessionRow::decode(&Bytes::from_static(&[2; 40])), None);
     assert_eq!(ChangeRow::decode(&Bytes::from_static(&[2; 40])), None);
 }
+
+#[test]
+fn session_rows_of_old_dumps_keep_their_meaning() {
+    let row = |code: u8| {
+        let fields: [&[u8]; 6] =
+            [&[1], &5_u64.to_be_bytes(), &6_u64.to_be_bytes(), &[code], &7_u64.to_be_bytes(), &[0, 0]];
+        Bytes::from(fields.concat())
+    };
+    for (byte, code) in [(0, Code::Ok), (1, Code::NoKey), (2, Code::CompareFailed)] {
+        let decoded = SessionRow::decode(&row(byte)).expect("a session row");
+        assert_eq!(decoded.encode(), row(byte));
+        assert_eq!(decoded.reply().code(), code);
+    }
+    assert_eq!(SessionRow::decode(&row(3)), None);
+}

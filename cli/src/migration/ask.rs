@@ -132,6 +132,10 @@ pub fn accepted(answer: ChangeResponse) -> Result<ChangeResponse> {
     }
     match verdict {
         Verdict::Accepted => Ok(answer),
+        Verdict::Unspecified => Err(exit::no(format!(
+            "the node answered with the unknown code {}, so the outcome is unknown",
+            answer.verdict
+        ))),
         Verdict::Invalid => Err(exit::misuse(message)),
         _ => Err(exit::no(message)),
     }

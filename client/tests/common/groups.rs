@@ -128,16 +128,17 @@ fn decide(state: &State, command: CommandRequest) -> Act {
 async fn carry_out(state: Arc<State>, act: Act, tag: u64, replies: Replies) {
     state.enter();
     let reply = match act {
-        Act::Reply(reply) => reply,
+        Act::Reply(reply) => Some(reply),
+        Act::Empty => None,
         Act::After(wait, reply) => {
             tokio::time::sleep(wait).await;
-            reply
+            Some(reply)
         }
         // The stream stays open as long as the client likes.
         Act::Never | Act::Cut => return replies.closed().await,
     };
     state.leave();
-    let replies_message = CommandStreamResponse { replies: vec![TaggedReply { tag, reply: Some(reply) }] };
+    let replies_message = CommandStreamResponse { replies: vec![TaggedReply { tag, reply }] };
     drop(replies.send(Ok(replies_message)).await);
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use flotilla_client::{Client, ClientError, ClientOptions};
 use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::{
-    AdminResponse, Directory, GroupRecord, NodeRecord, Replica, ShardConfig,
+    AdminResponse, Directory, GroupRecord, NodeRecord, Replica, Response, ShardConfig,
     shard_ctrler_service_server::ShardCtrlerServiceServer,
 };
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
@@ -36,6 +36,8 @@ pub enum Act {
     Reply(Reply),
     /// Replies after a while.
     After(Duration, Reply),
+    /// Answers with the tag of the operation and no reply.
+    Empty,
     /// Breaks the stream.
     Cut,
     /// Never answers.
@@ -152,7 +154,9 @@ impl World {
         let state = Arc::new(State {
             world: self.clone(),
             handler: Mutex::new(Box::new(|_, command| Act::Reply(ok(command)))),
-            admin: Mutex::new(Box::new(|_, _| Ok(AdminResponse::default()))),
+            admin: Mutex::new(Box::new(|_, _| {
+                Ok(AdminResponse { leader: None, response: Some(Response::ok()) })
+            })),
             seen: Mutex::default(),
             request_ids: Mutex::default(),
             again: Mutex::default(),
@@ -245,7 +249,7 @@ impl State {
 
 /// Success.
 pub fn ok(command: &CommandRequest) -> Reply {
-    Reply { version: 7, config: 1, gid: command.gid, time_ms: now_ms(), ..Reply::default() }
+    Reply { version: 7, config: 1, gid: command.gid, time_ms: now_ms(), ..Reply::ok() }
 }
 
 pub fn refuse(code: Code, gid: u64) -> Reply {

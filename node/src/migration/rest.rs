@@ -116,6 +116,7 @@ fn request(wish: Wish, replicas: &Replicas) -> Result<StartRequest, String> {
 
 fn status(verdict: Verdict) -> StatusCode {
     match verdict {
+        Verdict::Unspecified => StatusCode::BAD_GATEWAY,
         Verdict::Accepted => StatusCode::OK,
         Verdict::Invalid => StatusCode::BAD_REQUEST,
         Verdict::NotFound => StatusCode::NOT_FOUND,

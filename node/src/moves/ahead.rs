@@ -69,7 +69,11 @@ mod tests {
     }
 
     fn answer(applied: u64) -> GetShardsDataResponse {
-        GetShardsDataResponse { applied, ..GetShardsDataResponse::default() }
+        GetShardsDataResponse {
+            code: flotilla_proto::kv_v1::Code::Ok.into(),
+            applied,
+            ..GetShardsDataResponse::default()
+        }
     }
 
     #[tokio::test]

@@ -75,7 +75,7 @@ async fn prove(group: &Group<ShardKv>, freeze: u64) -> Result<FreezeResponse, Re
         return Err(Reply::refused(Code::NotReady, "the replica does not say: ask again"));
     };
     let term = group.watch().borrow().term;
-    Ok(FreezeResponse { proof, index, term, ..FreezeResponse::default() })
+    Ok(FreezeResponse { code: Code::Ok.into(), proof, index, term, ..FreezeResponse::default() })
 }
 
 fn refused(reply: Reply) -> FreezeResponse {

@@ -253,7 +253,7 @@ mod tests {
         let read = || async {
             begun.fetch_add(1, Ordering::Relaxed);
             tokio::task::yield_now().await;
-            Reply { value: Some(value.clone()), ..Reply::default() }
+            Reply { value: Some(value.clone()), ..Reply::ok() }
         };
         let replies = futures::future::join_all((0..BATCH_OPS_MAX).map(|_| reads.answer(1, read()))).await;
         assert_eq!(replies.iter().filter(|reply| reply.value.is_some()).count(), READS_BYTES_MAX >> 20);

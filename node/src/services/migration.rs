@@ -128,6 +128,7 @@ impl Migrations {
 /// What became of a command, with the record after it.
 fn answer(group: &Group<ShardCtrler>, response: api::Response) -> ChangeResponse {
     let verdict = match response.code() {
+        Code::Unspecified => Verdict::Unspecified,
         Code::Ok => Verdict::Accepted,
         Code::Invalid | Code::WrongCluster => Verdict::Invalid,
         Code::NotFound => Verdict::NotFound,

@@ -115,7 +115,7 @@ async fn take(group: &Group<ShardKv>, request: StepRequest) -> Result<StepRespon
         Ok(response) => response.reply.unwrap_or_default(),
         Err(error) => propose_refusal(group.id().gid, error),
     };
-    if reply.code() == Code::Ok { Ok(StepResponse::default()) } else { Err(reply) }
+    if reply.code() == Code::Ok { Ok(done()) } else { Err(reply) }
 }
 
 async fn locate(
@@ -126,12 +126,8 @@ async fn locate(
 ) -> Result<StepResponse, Reply> {
     let answer = group.read(Query::Restore { restore, file, shard }).await;
     match answer.map_err(|error| read_refusal(group.id().gid, error))? {
-        Answer::Restore(RestoreState::Published) => {
-            Ok(StepResponse { published: true, ..StepResponse::default() })
-        }
-        Answer::Restore(RestoreState::Open { pieces, whole }) => {
-            Ok(StepResponse { pieces, whole, ..StepResponse::default() })
-        }
+        Answer::Restore(RestoreState::Published) => Ok(StepResponse { published: true, ..done() }),
+        Answer::Restore(RestoreState::Open { pieces, whole }) => Ok(StepResponse { pieces, whole, ..done() }),
         _ => Err(Reply::refused(Code::OutDated, "this restore is not open here")),
     }
 }
@@ -146,7 +142,7 @@ async fn look(group: &Group<ShardKv>, restore: u64) -> Result<StepResponse, Repl
             let message = format!("shard {shard} was written to: restore into an empty cluster");
             Err(Reply::refused(Code::Invalid, message))
         }
-        _ => Ok(StepResponse::default()),
+        _ => Ok(done()),
     }
 }
 
@@ -165,7 +161,7 @@ async fn sum(group: &Group<ShardKv>, restore: u64, page: Page) -> Result<StepRes
     });
     let (sums, next) = counted.await?;
     let sums = bytes::Bytes::copy_from_slice(&sums.to_bytes());
-    Ok(StepResponse { sums, next, ..StepResponse::default() })
+    Ok(StepResponse { sums, next, ..done() })
 }
 
 fn count(machine: &ShardKv, rows: &dyn Reader, page: Page) -> Result<(Sums, Option<Page>), EngineError> {
@@ -183,6 +179,10 @@ fn count(machine: &ShardKv, rows: &dyn Reader, page: Page) -> Result<(Sums, Opti
         }
     }
     Ok((sums, None))
+}
+
+fn done() -> StepResponse {
+    StepResponse { code: Code::Ok.into(), ..StepResponse::default() }
 }
 
 fn refused(reply: Reply) -> StepResponse {

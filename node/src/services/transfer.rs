@@ -46,7 +46,13 @@ impl Commands {
                 let chunk = chunk.to_bytes();
                 let crc32c = crc32c::crc32c(&chunk);
                 let applied = group.watch().borrow().applied.unwrap_or(0);
-                GetShardsDataResponse { chunk, crc32c, applied, ..GetShardsDataResponse::default() }
+                GetShardsDataResponse {
+                    code: Code::Ok.into(),
+                    chunk,
+                    crc32c,
+                    applied,
+                    ..GetShardsDataResponse::default()
+                }
             }
             Ok(TransferAnswer::OutDated) => {
                 self.seen(mark::STALE_CONFIG_REFUSED);
@@ -89,7 +95,7 @@ impl Commands {
         match self.commit(&group, command::Kind::DeleteShards(at)).await {
             Ok(()) => {
                 self.seen(mark::MOVE_DELETED);
-                DeleteShardsDataResponse::default()
+                DeleteShardsDataResponse { code: Code::Ok.into(), hint: None, message: String::new() }
             }
             Err(reply) => {
                 DeleteShardsDataResponse { code: reply.code, hint: reply.hint, message: reply.message }

@@ -1,30 +1,32 @@
 //! What applying a command answers.
 
-/// What became of a command. Everything but `Ok` is a refusal: nothing changed.
+/// The result of a command. Every code except `Ok` and `Unspecified` is a refusal: nothing changed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum Code {
+    /// The code is missing, or this build does not know its number. The outcome is unknown.
+    Unspecified = 0,
     /// Done (or done before, for a repeated request id).
-    Ok = 0,
+    Ok = 1,
     /// A field is malformed or out of range.
-    Invalid = 1,
+    Invalid = 2,
     /// The group, node or shard does not exist.
-    NotFound = 2,
+    NotFound = 3,
     /// It exists already.
-    AlreadyExists = 3,
+    AlreadyExists = 4,
     /// Not in this state: the last group cannot leave, a lock is held, ...
-    Refused = 4,
+    Refused = 5,
     /// It belongs to another cluster.
-    WrongCluster = 5,
+    WrongCluster = 6,
     /// Over a limit.
-    TooMany = 6,
+    TooMany = 7,
     /// Not now: a cloud migration holds the configuration still, or there is no trusted time for a lock. Not remembered: the
     /// same request succeeds later.
-    Paused = 7,
+    Paused = 8,
     /// Of a migration: somebody else has claimed it, or been assigned, since.
-    Fenced = 8,
+    Fenced = 9,
     /// Of a migration: it is over, and nothing leaves a terminal state.
-    Terminal = 9,
+    Terminal = 10,
 }
 
 /// The answer.
@@ -57,4 +59,11 @@ pub struct Response {
     /// How many migrations a cancellation ended.
     #[prost(uint64, tag = "9")]
     pub count: u64,
+}
+
+impl Response {
+    /// Returns a successful response with no other field set. `Response::default()` is not a success.
+    pub fn ok() -> Self {
+        Self { code: Code::Ok.into(), ..Self::default() }
+    }
 }

@@ -2,37 +2,41 @@
 
 use bytes::Bytes;
 
-/// What became of an operation. `Ok`, `NoKey` and `CompareFailed` are outcomes (recorded in the session, for writes);
-/// the others are refusals (nothing was written, the session is untouched).
+/// The result of an operation.
+///
+/// `Ok`, `NoKey` and `CompareFailed` are outcomes, which the session of a write records. After `Timeout` and
+/// `Unspecified` the outcome is unknown. The others are refusals: nothing was written.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum Code {
+    /// The code is missing, or this build does not know its number. The outcome is unknown.
+    Unspecified = 0,
     /// Done.
-    Ok = 0,
+    Ok = 1,
     /// The key is not there (get, delete).
-    NoKey = 1,
+    NoKey = 2,
     /// The key was not as expected; nothing was written.
-    CompareFailed = 2,
+    CompareFailed = 3,
     /// Another group has this shard: ask the one in the hint.
-    WrongGroup = 3,
+    WrongGroup = 4,
     /// Another replica leads: ask the one in the hint.
-    WrongLeader = 4,
+    WrongLeader = 5,
     /// The shard is on its way, or the group is starting: ask again shortly.
-    NotReady = 5,
+    NotReady = 6,
     /// The request belongs to a configuration that is over.
-    OutDated = 6,
+    OutDated = 7,
     /// The deadline passed; the outcome may be unknown.
-    Timeout = 7,
+    Timeout = 8,
     /// The cluster is frozen by a cloud migration, named in the message.
-    ReadOnly = 8,
+    ReadOnly = 9,
     /// A key, value or batch is over its limit, named in the message.
-    TooLarge = 9,
+    TooLarge = 10,
     /// Too much is waiting already: ask again after `retry_after_ms`.
-    Overloaded = 10,
+    Overloaded = 11,
     /// This write id is older than the memory of retries: it is not applied (again).
-    SessionExpired = 11,
+    SessionExpired = 12,
     /// The request makes no sense; the message says why.
-    Invalid = 12,
+    Invalid = 13,
 }
 
 /// Whom to ask instead.
@@ -90,6 +94,11 @@ pub struct Reply {
 }
 
 impl Reply {
+    /// Returns a successful reply with no other field set. `Reply::default()` is not a success.
+    pub fn ok() -> Self {
+        Self { code: Code::Ok.into(), ..Self::default() }
+    }
+
     /// A refusal.
     pub fn refused(code: Code, message: impl Into<String>) -> Self {
         Self { code: code.into(), message: message.into(), ..Self::default() }

@@ -107,8 +107,8 @@ fn data() -> DataRow {
 }
 
 fn session() -> SessionRow {
-    let batch = vec![kv_v1::Reply { value: Some(Bytes::from_static(b"old")), ..Default::default() }];
-    SessionRow::of(1, 3, &kv_v1::Reply { version: 5, batch, ..Default::default() })
+    let batch = vec![kv_v1::Reply { value: Some(Bytes::from_static(b"old")), ..kv_v1::Reply::ok() }];
+    SessionRow::of(1, 3, &kv_v1::Reply { version: 5, batch, ..kv_v1::Reply::ok() })
 }
 
 // The first and last piece of shard 1, which comes to group 1 at configuration 2 (see the kv target).
