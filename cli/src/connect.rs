@@ -31,7 +31,7 @@ async fn connect(common: &Common, options: ClientOptions) -> Result<Client> {
     let endpoints = common.endpoints.0.clone();
     let options = ClientOptions { endpoints, timeout: common.timeout, ..options };
     let environment = Environment::real();
-    let connecting = Box::pin(Client::connect(options, &environment));
+    let connecting = Box::pin(Client::connect_with(options, &environment));
     match tokio::time::timeout(common.timeout + GRACE, connecting).await {
         Ok(client) => Ok(client?),
         Err(_) => Err(exit::unreachable(format!(

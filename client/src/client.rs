@@ -58,9 +58,25 @@ impl Drop for Core {
 const REISSUES_MAX: usize = 2;
 
 impl Client {
-    /// Connects to the cluster that the endpoints belong to: learns its id, configuration and directory from the first
-    /// that answers, within the options' timeout.
-    pub async fn connect(options: ClientOptions, env: &Environment) -> Result<Self, ClientError> {
+    /// Connects to a cluster with the default [`ClientOptions`].
+    ///
+    /// `endpoints` are the `host:port` addresses of one or more nodes. The client learns the rest of the cluster
+    /// from the first node that answers.
+    ///
+    /// # Errors
+    /// [`ClientError::Invalid`] if an endpoint is malformed, [`ClientError::Unreachable`] if no node answers
+    /// within 10 seconds, and [`ClientError::NotFlotilla`] if only other services answer.
+    pub async fn connect<E: Into<String>>(
+        endpoints: impl IntoIterator<Item = E>,
+    ) -> Result<Self, ClientError> {
+        let (options, env) = (ClientOptions::new(endpoints), Environment::real());
+        Box::pin(Self::connect_with(options, &env)).await
+    }
+
+    /// Like [`Client::connect`], with explicit options and environment.
+    ///
+    /// Pass [`Environment::real`] unless the client runs in a simulation.
+    pub async fn connect_with(options: ClientOptions, env: &Environment) -> Result<Self, ClientError> {
         let endpoints = options.check()?;
         let core = Core {
             shared: Shared::new(env, endpoints, options.cluster),

@@ -1,31 +1,43 @@
 //! The client library.
 //!
+//! A program needs only this crate and tokio. Every type that the API mentions is re-exported here; the nested
+//! messages of status replies are in [`proto`].
+//!
 //! ```no_run
-//! use flotilla_client::{Client, ClientOptions, Expected, ScanOptions, ScanRange};
-//! use flotilla_env::Environment;
+//! use std::time::Duration;
 //!
-//! # async fn example() -> Result<(), flotilla_client::ClientError> {
-//! let options = ClientOptions::new(["127.0.0.1:7101", "127.0.0.1:7102"]);
-//! let client = Client::connect(options, &Environment::real()).await?;
+//! use flotilla_client::{Batch, Client, ClientError, Code, GroupId, Kind, ScanOptions, ScanRange, ShardId};
 //!
-//! let written = client.put("greeting", "hello").await?;
-//! client.append("greeting", ", fleet").await?;
-//! let read = client.get("greeting").await?.expect("just written");
-//! assert_eq!(&read.value[..], b"hello, fleet");
-//! assert!(read.version > written.version);
+//! # async fn example() -> Result<(), ClientError> {
+//! let client = Client::connect(["127.0.0.1:7101", "127.0.0.1:7102"]).await?;
 //!
-//! let done = client.compare_and_set("greeting", Expected::Version(read.version), None).await?;
-//! println!("removed: {done:?}");
+//! match client.put("greeting", "hello").await {
+//!     Ok(written) => println!("written at version {}", written.version),
+//!     Err(error) if error.kind() == Kind::Refused(Code::ReadOnly) => println!("the cluster is frozen"),
+//!     Err(error) if error.is_indeterminate() => println!("the write may have been applied"),
+//!     Err(error) => return Err(error),
+//! }
+//! println!("{:?}", client.get("greeting").await?);
+//!
+//! // Keys with the same hash tag are in the same shard, so one atomic batch can write them.
+//! client.batch(Batch::new().put("user:{7}:name", "Ada").put("user:{7}:city", "London")).await?;
 //!
 //! let mut scan = client.scan(ScanRange::Prefix("user:".into()), ScanOptions::default());
 //! while let Some(page) = scan.next_page().await? {
-//!     for (key, value) in page {
-//!         println!("{key:?} = {:?}", value.value);
+//!     for (key, found) in page {
+//!         println!("{key:?} = {:?}", found.value);
 //!     }
 //! }
+//!
+//! let admin = client.admin();
+//! let lock = admin.lock("maintenance", "me", Duration::from_secs(30), Duration::from_secs(5)).await?;
+//! admin.move_shard(ShardId(3), GroupId(2)).await?;
+//! admin.unlock("maintenance", lock.token).await?;
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! [`Client::connect_with`] takes [`ClientOptions`], such as the timeout, and an [`Environment`].
 //!
 //! # The life of a call
 //!
@@ -48,7 +60,7 @@
 //! * A call ends by its deadline. Everything is bounded: lanes, calls in flight, queues, message sizes; past a bound calls
 //!   wait.
 //! * Dropping a call's future leaves its outcome unknown, and nothing else.
-//! * Clock, randomness, network and tasks come from the [`Environment`](flotilla_env::Environment), timers from
+//! * Clock, randomness, network and tasks come from the [`Environment`], timers from
 //!   tokio: in a simulation a client is deterministic.
 //!
 //! # What is where
@@ -93,6 +105,14 @@ pub use batch::{Batch, BatchResult, OpResult};
 pub use client::Client;
 pub use error::{ClientError, Kind};
 pub use failure::{Failure, FailureKind};
+pub use flotilla_env::Environment;
+pub use flotilla_proto as proto;
+pub use flotilla_proto::ctrl_v1::{
+    ClusterSettings, Code as AdminCode, Directory, GroupRecord, GroupState, Move, NewGroup, NodeRecord,
+    Replica,
+};
+pub use flotilla_proto::kv_v1::{Code, Op};
+pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};
 pub use named::{LockManner, Locked};
 pub use options::{ClientOptions, IN_FLIGHT_MAX, LANES_MAX};
 pub use scan::{Scan, ScanOptions, ScanRange};

@@ -157,7 +157,7 @@ async fn join(dir: &ClusterDir, endpoints: &[String], groups: Vec<NewGroup>) -> 
         ..ClientOptions::default()
     };
     let client =
-        Client::connect(options, &Environment::real()).await.context("the groups cannot join yet")?;
+        Client::connect_with(options, &Environment::real()).await.context("the groups cannot join yet")?;
     client.admin().join(groups).await.context("the groups cannot join yet")?;
     Ok(())
 }

@@ -69,7 +69,7 @@ impl Gaps {
         connect_max: Duration,
     ) -> Result<Self, BenchError> {
         let options = ClientOptions::new(endpoints.iter().cloned()).timeout(connect_max);
-        let connected = Box::pin(Client::connect(options, &Environment::real())).await;
+        let connected = Box::pin(Client::connect_with(options, &Environment::real())).await;
         let client = connected.map_err(|error| BenchError::Connect {
             target: "flotilla",
             endpoints: endpoints.join(","),

@@ -47,7 +47,7 @@ impl Site {
 
     /// Connects the client with this number.
     pub async fn connect(&self, number: u64) -> Result<Client, ClientError> {
-        Client::connect(self.options.clone(), &(self.worlds)(number)).await
+        Client::connect_with(self.options.clone(), &(self.worlds)(number)).await
     }
 
     /// The id of a new logical client: never given twice.

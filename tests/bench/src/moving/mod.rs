@@ -235,7 +235,7 @@ async fn connect(plan: &MovePlan) -> Result<Client, BenchError> {
     let options = ClientOptions::new(plan.endpoints.iter().cloned()).timeout(OPERATION_MAX);
     let options = options.lanes(writers).max_in_flight(writers);
     let environment = Environment::real();
-    let connecting = timeout(plan.connect_max, Box::pin(Client::connect(options, &environment))).await;
+    let connecting = timeout(plan.connect_max, Box::pin(Client::connect_with(options, &environment))).await;
     let connected = match connecting {
         Ok(connected) => connected.map_err(|error| error.to_string()),
         Err(_) => Err(format!("no answer within {:?}", plan.connect_max)),

@@ -21,7 +21,7 @@ pub(super) async fn open(endpoints: &[String], clients: usize, limit: Duration) 
         // The watcher's final reads come on top.
         .max_in_flight(lanes.max(64));
     let environment = Environment::real();
-    let connecting = Box::pin(Client::connect(options, &environment));
+    let connecting = Box::pin(Client::connect_with(options, &environment));
     connecting.await.map(Flotilla).map_err(|error| error.to_string())
 }
 

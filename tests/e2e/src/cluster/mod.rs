@@ -106,7 +106,7 @@ impl Cluster {
     pub async fn client_with(&self, timeout: Duration) -> Client {
         let options = ClientOptions::new(self.endpoints()).timeout(timeout);
         // A world of its own: it shares no connection with other clients.
-        let connected = Box::pin(Client::connect(options, &Environment::real())).await;
+        let connected = Box::pin(Client::connect_with(options, &Environment::real())).await;
         connected.unwrap_or_else(|error| panic!("no client could connect: {error}"))
     }
 

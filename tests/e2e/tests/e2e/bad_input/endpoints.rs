@@ -66,7 +66,7 @@ async fn a_request_for_another_cluster() {
 
     let other: ClusterId = other.parse().expect("an id");
     let options = ClientOptions::new(cluster.endpoints()).cluster(other).timeout(Duration::from_secs(3));
-    let refused = Box::pin(Client::connect(options, &Environment::real()))
+    let refused = Box::pin(Client::connect_with(options, &Environment::real()))
         .await
         .map(drop)
         .expect_err("another cluster");

@@ -28,7 +28,7 @@ fn frozen(status: &Value) -> bool {
 async fn at(cluster: &Cluster, node: u64) -> Client {
     let endpoint = cluster.node(node).plan().listen.clone();
     let options = ClientOptions::new(vec![endpoint]).timeout(Duration::from_secs(10));
-    Client::connect(options, &Environment::real()).await.expect("connects")
+    Client::connect_with(options, &Environment::real()).await.expect("connects")
 }
 
 fn read_only<T: std::fmt::Debug>(what: &str, node: u64, answer: Result<T, ClientError>) {

@@ -1,12 +1,8 @@
 //! The controller: leaders, exactly once, refusals, locks; and the status of all nodes.
 
-#![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
-
-mod common;
-
 use std::time::Duration;
 
-use common::{World, closed_port, connect};
+use crate::fake::{World, closed_port, connect};
 use flotilla_client::Kind;
 use flotilla_proto::ctrl_v1::{AdminResponse, Code, Leader, NewGroup, Response};
 use flotilla_types::{GroupId, ShardId};
@@ -143,7 +139,7 @@ async fn every_node_is_asked_for_its_status() {
     world.node(2, &dead);
     let client = connect(&[&node]).await;
     let status = client.status().await;
-    assert_eq!(status.cluster, common::CLUSTER);
+    assert_eq!(status.cluster, crate::fake::CLUSTER);
     assert_eq!(status.nodes.len(), 2);
     assert_eq!(status.nodes[0].answer.as_ref().unwrap().version, "fake");
     let failure = status.nodes[1].answer.as_ref().unwrap_err();

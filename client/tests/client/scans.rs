@@ -1,13 +1,9 @@
 //! Keys in order over all shards.
 
-#![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
-
-mod common;
-
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use common::{World, connect};
+use crate::fake::{World, connect};
 use flotilla_client::{Client, ScanOptions, ScanRange};
 use flotilla_types::Bytes;
 use tokio::time::timeout;
@@ -93,7 +89,7 @@ async fn a_small_limit_reads_little() {
     let client = connect(&[&node]).await;
     let options = ScanOptions { limit: Some(5), ..ScanOptions::default() };
     assert_eq!(keys(&client, ScanRange::All, options).await.len(), 5);
-    assert_eq!(node.state.scans.load(Ordering::SeqCst), common::SHARDS as usize, "each shard once");
+    assert_eq!(node.state.scans.load(Ordering::SeqCst), crate::fake::SHARDS as usize, "each shard once");
 }
 
 #[tokio::test]

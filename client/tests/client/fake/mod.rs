@@ -1,8 +1,5 @@
 //! A cluster of fakes: nodes that serve over real TCP on free ports and answer as the test says.
 
-#![allow(dead_code, reason = "each test file uses a part")]
-#![allow(clippy::unwrap_used, reason = "a fake that fails is a test that fails")]
-
 mod controller;
 mod groups;
 
@@ -274,7 +271,7 @@ pub fn options(nodes: &[&Node]) -> ClientOptions {
 }
 
 pub async fn try_connect(options: ClientOptions) -> Result<Client, ClientError> {
-    Client::connect(options, &Environment::real()).await
+    Client::connect_with(options, &Environment::real()).await
 }
 
 /// An address where nobody listens.

@@ -1,12 +1,8 @@
 //! Endpoints that are not what they should be.
 
-#![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
-
-mod common;
-
 use std::time::{Duration, Instant};
 
-use common::{World, closed_port, options, try_connect};
+use crate::fake::{World, closed_port, options, try_connect};
 use flotilla_client::{ClientError, ClientOptions, Kind};
 use flotilla_types::ClusterId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

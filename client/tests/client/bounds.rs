@@ -1,13 +1,9 @@
 //! Nothing grows without bound, and much travels together.
 
-#![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
-
-mod common;
-
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use common::{Act, SHARDS, World, connect, ok, options, try_connect};
+use crate::fake::{Act, SHARDS, World, connect, ok, options, try_connect};
 use flotilla_client::Kind;
 use flotilla_proto::ctrl_v1::ShardConfig;
 use flotilla_types::shard_of_key;
@@ -135,7 +131,7 @@ async fn the_background_ends_with_the_last_client() {
     wait_for_watchers(&node, 0).await;
 }
 
-async fn wait_for_watchers(node: &common::Node, count: usize) {
+async fn wait_for_watchers(node: &crate::fake::Node, count: usize) {
     for _ in 0..200 {
         if node.state.watchers.load(Ordering::SeqCst) == count {
             return;

@@ -1,12 +1,10 @@
 //! What a write promises: one id for all its attempts, and an honest word on its outcome.
 
-#![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
-
-mod common;
-
 use std::time::Duration;
 
-use common::{Act, TIME_MS, World, closed_port, connect, hinted, now_ms, ok, options, refuse, try_connect};
+use crate::fake::{
+    Act, TIME_MS, World, closed_port, connect, hinted, now_ms, ok, options, refuse, try_connect,
+};
 use flotilla_client::{Batch, BatchResult, Cas, ClientError, Expected, Kind, OpResult};
 use flotilla_env::{Clock, Environment};
 use flotilla_proto::kv_v1::{Code, CommandRequest, Hint, Reply, WriteId};
@@ -133,7 +131,7 @@ async fn a_wrong_clock_is_put_right_by_the_first_refusal() {
         Act::Reply(Reply { code: code.into(), message, gid: 1, time_ms: TIME_MS, ..Reply::default() })
     });
     let env = Environment { clock: std::sync::Arc::new(Broken), ..Environment::real() };
-    let client = flotilla_client::Client::connect(options(&[&node]), &env).await.unwrap();
+    let client = flotilla_client::Client::connect_with(options(&[&node]), &env).await.unwrap();
     client.put("k", "v").await.unwrap();
     client.put("k", "v").await.unwrap();
     let seqs: Vec<u64> = ids(&node.seen()).iter().map(|id| id.seq).collect();

@@ -1,13 +1,9 @@
 //! Finding the group and replica that answers: hints, beliefs, dead nodes, new configurations.
 
-#![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
-
-mod common;
-
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{Act, Node, World, closed_port, connect, hinted, ok, options, refuse, try_connect};
+use crate::fake::{Act, Node, World, closed_port, connect, hinted, ok, options, refuse, try_connect};
 use flotilla_client::{Client, Kind, ScanOptions, ScanRange};
 use flotilla_proto::ctrl_v1::GroupState;
 use flotilla_proto::kv_v1::{Code, Hint};

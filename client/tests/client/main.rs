@@ -1,0 +1,12 @@
+//! The client against fake nodes that serve gRPC over loopback TCP and answer as each test tells them to.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod admin;
+mod bounds;
+mod endpoints;
+mod fake;
+mod public_api;
+mod routing;
+mod scans;
+mod writes;
