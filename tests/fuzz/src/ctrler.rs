@@ -7,7 +7,7 @@ use flotilla_shardctrler::api::command::Command;
 use flotilla_types::Wire;
 
 use super::choices::Choices;
-use super::controller::World;
+use flotilla_shardctrler_testkit::World;
 
 /// Longer inputs show nothing that shorter ones do not.
 const COMMANDS_MAX: usize = 60;

@@ -43,8 +43,6 @@ pub mod topology;
 pub mod wire;
 
 // The worlds of the machines' own tests, with their invariants and models.
-#[path = "../../../shardctrler/tests/common/mod.rs"]
-mod controller;
 #[path = "../../../shardkv/tests/schedules/run.rs"]
 mod run;
 #[path = "../../../shardkv/tests/schedules/steps.rs"]

@@ -15,8 +15,8 @@ use flotilla_shardkv::values::{DataRow, SessionRow};
 use flotilla_types::{ClientId, ConfigNum, ShardConfig, ShardId, Wire};
 
 use super::choices::join;
-use super::controller::{CLUSTER, bootstrap, register};
 use super::world;
+use flotilla_shardctrler_testkit::{CLUSTER, bootstrap, register};
 
 /// Every example, with the name of its target.
 pub fn all() -> Vec<(&'static str, Vec<u8>)> {

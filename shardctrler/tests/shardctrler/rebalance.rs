@@ -1,12 +1,10 @@
 //! Balancing: exact counts, the least possible number of moves, and no dependence on order.
 
-mod common;
-
 use std::collections::BTreeSet;
 
-use common::{World, assert_balanced, counts};
 use flotilla_shardctrler::api::command::{Join, Kind, Leave, NewGroup};
 use flotilla_shardctrler::{Code, Options, rebalance};
+use flotilla_shardctrler_testkit::{World, assert_balanced, counts};
 use proptest::prelude::*;
 
 /// The least number of shards that must change owner, from the definition of balance alone: of all ways to choose

@@ -1,7 +1,7 @@
-//! A controller in memory that checks its invariants at every step. What it does not check: that the assignment is
-//! minimal (see `rebalance.rs`), and anything of openraft or RocksDB.
-
-#![allow(dead_code, reason = "each test file uses its part")]
+//! An in-memory shard controller that checks its invariants after every command.
+//!
+//! The controller's tests and the fuzz targets share it. It does not check that a rebalance moves as few shards as
+//! possible (the `rebalance` tests do), and it involves neither openraft nor RocksDB.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +10,14 @@ use flotilla_shardctrler::api::{Directory, GroupState, Replica};
 use flotilla_shardctrler::{Answer, Code, ConfigAnswer, Options, Query, Response, ShardCtrler};
 use flotilla_types::{ConfigNum, Engine, MemEngine, ShardConfig, StateMachine, Txn, Wire};
 
+/// The id of the test cluster.
 pub const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
 
+/// A controller, its storage, and the history that the invariants are checked against.
 pub struct World {
+    /// The state machine under test.
     pub machine: ShardCtrler,
+    /// Its storage.
     pub engine: MemEngine,
     options: Options,
     /// Every configuration ever seen.
@@ -23,6 +27,7 @@ pub struct World {
 }
 
 impl World {
+    /// Returns a controller that has not been bootstrapped.
     pub fn new(options: Options) -> Self {
         let engine = MemEngine::default();
         let machine = ShardCtrler::open(&options, &engine.view()).expect("memory");
@@ -39,10 +44,12 @@ impl World {
         world
     }
 
+    /// Applies a command without a request id or a timestamp.
     pub fn apply(&mut self, kind: Kind) -> Response {
         self.command(Command { request_id: 0, now_ms: 0, kind: Some(kind) })
     }
 
+    /// Applies a command. Panics if an invariant no longer holds.
     pub fn command(&mut self, command: Command) -> Response {
         let (before, digest) = (self.machine.clone(), self.digest());
         let response = self.write(&command);
@@ -64,14 +71,17 @@ impl World {
         response
     }
 
+    /// Rebuilds the state machine from storage, as a restart does.
     pub fn reopen(&mut self) {
         self.machine = ShardCtrler::open(&self.options, &self.engine.view()).expect("its own rows");
     }
 
+    /// Answers a query from the current state.
     pub fn query(&self, query: Query) -> Answer {
         self.machine.query(&self.engine.view(), query).expect("its own rows")
     }
 
+    /// Returns configuration `num`, or the latest one for `None`.
     pub fn config(&self, num: Option<u64>) -> ConfigAnswer {
         match self.query(Query::Config(num.map(ConfigNum))) {
             Answer::Config(answer) => answer,
@@ -79,6 +89,7 @@ impl World {
         }
     }
 
+    /// Returns the digest of everything that is stored.
     pub fn digest(&self) -> u64 {
         match self.query(Query::Digest) {
             Answer::Digest(digest) => digest,
@@ -86,6 +97,7 @@ impl World {
         }
     }
 
+    /// Returns the ids of the shard groups that have joined and not left.
     pub fn live(&self) -> BTreeSet<u64> {
         let groups = self.machine.directory().groups.iter();
         groups.filter(|group| group.gid != 0 && group.state() == GroupState::Live).map(|g| g.gid).collect()
@@ -188,10 +200,12 @@ fn life(group: &flotilla_shardctrler::api::GroupRecord) -> (u64, u64) {
     (group.gid, group.incarnation)
 }
 
+/// Returns the number of shards that each live group owns.
 pub fn counts(shards: &[u64], live: &BTreeSet<u64>) -> BTreeMap<u64, usize> {
     live.iter().map(|gid| (*gid, shards.iter().filter(|owner| *owner == gid).count())).collect()
 }
 
+/// Panics unless live groups own all shards and their shard counts differ by at most one.
 pub fn assert_balanced(shards: &[u64], live: &BTreeSet<u64>) {
     let counts = counts(shards, live);
     let floor = shards.len() / live.len();
@@ -199,12 +213,14 @@ pub fn assert_balanced(shards: &[u64], live: &BTreeSet<u64>) {
     assert_eq!(counts.values().sum::<usize>(), shards.len(), "a shard has no live owner");
 }
 
+/// Returns the command that creates a cluster with controller replicas on nodes `1..=controllers`.
 pub fn bootstrap(shards: u32, controllers: u64) -> Kind {
     let controllers =
         (1..=controllers).map(|node| Replica { node, member: node, disk: 100 + node }).collect();
     Kind::Bootstrap(Bootstrap { cluster: CLUSTER.into(), shards, controllers })
 }
 
+/// Returns the command that registers `node` with `disk`.
 pub fn register(node: u64, disk: u64) -> Kind {
     Kind::Register(Register {
         cluster: CLUSTER.into(),

@@ -1,25 +1,23 @@
-//! Golden stories: each file in `stories/` is a list of commands and what they answer. The invariants of `common` are
+//! Golden stories: each file in `stories/` is a list of commands and what they answer. The invariants of the testkit are
 //! checked at every step.
 //!
 //! A line's prefix (`r7:`) is its request id. `join GID=NODE-NODE ...` and so on as in the command line.
-//! To write the expected output anew: `UPDATE_GOLDENFILES=1 cargo test -p flotilla-shardctrler --test stories`;
+//! To write the expected output anew: `UPDATE_GOLDENFILES=1 cargo test -p flotilla-shardctrler stories`;
 //! then read every line of it.
 
-mod common;
-#[path = "words/migrations.rs"]
 mod migrations;
 
 use std::error::Error;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use common::{CLUSTER, World};
 use flotilla_shardctrler::api::command::{
     Bootstrap, CancelMove, ChangeReplicas, Command, Configure, Drain, Join, Kind, Leave, Lock, Move,
     MoveMany, NewGroup, Placed, Register, Report, Unlock,
 };
 use flotilla_shardctrler::api::{Cause, Change, GroupRecord, Replica};
 use flotilla_shardctrler::{Answer, Code, ConfigAnswer, Options, Query, Response, RowKey};
+use flotilla_shardctrler_testkit::{CLUSTER, World};
 use flotilla_types::ShardConfig;
 use goldenscript::ArgumentConsumer;
 

@@ -1,15 +1,13 @@
-//! Any sequence of commands, sensible or not, and any bytes at all: nothing panics, and the invariants of `common` hold at
+//! Any sequence of commands, sensible or not, and any bytes at all: nothing panics, and the invariants of the testkit hold at
 //! every step.
 
-mod common;
-
-use common::{CLUSTER, World, bootstrap};
 use flotilla_shardctrler::api::command::{
     Bootstrap, ChangeReplicas, Command, Drain, Join, Kind, Leave, Lock, Move, NewGroup, Placed, Register,
     Report, Unlock,
 };
 use flotilla_shardctrler::api::{GroupState, Replica};
 use flotilla_shardctrler::{Answer, Code, Options, Query, RowKey};
+use flotilla_shardctrler_testkit::{CLUSTER, World, bootstrap};
 use flotilla_types::{Bytes, Engine, Wire, WriteBatch};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -353,5 +351,5 @@ fn a_lost_row_is_caught() {
     let mut batch = WriteBatch::default();
     batch.delete(RowKey::Node(2).encode());
     world.engine.write(batch).expect("memory");
-    world.apply(common::register(1, 101));
+    world.apply(flotilla_shardctrler_testkit::register(1, 101));
 }
