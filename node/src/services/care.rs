@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{
-    CancelMove, ChangeReplicas, Code, Configure, Directory, Drain, GetCareResponse, GroupRecord, GroupState,
+    CancelMove, ChangeReplicas, Code, Directory, Drain, GetCareResponse, GroupRecord, GroupState,
     HandOverRequest, HandOverResponse, Join, Leave, Move, MoveMany, NewGroup, Response,
     TransferLeaderRequest, get_care_response,
 };
 use flotilla_raft_store::{Group, MemberError};
-use flotilla_shardctrler::api::{Answer, Cause, ConfigAnswer, Query, settings};
+use flotilla_shardctrler::api::{Answer, Cause, ConfigAnswer, Query};
 use flotilla_shardctrler::placement::{self, Health};
 use flotilla_shardctrler::{ShardCtrler, rebalance};
 use flotilla_types::{ConfigNum, GroupId, MemberId, ShardId, StateMachine};
@@ -299,12 +299,6 @@ pub fn cannot_drain(local: &Local, controller: &Group<ShardCtrler>, wish: &Drain
         silent(local, taker)
     );
     Some(refused(&machine, message))
-}
-
-/// Why a setting that somebody asks for would not count as it is said. What the state refuses anyway is left to it.
-pub fn objection(wish: &Configure) -> Option<Response> {
-    let message = settings::objection(&wish.name, &wish.value)?;
-    Some(Response { code: Code::Invalid.into(), message, ..Response::default() })
 }
 
 /// Hands over a group that this node leads.

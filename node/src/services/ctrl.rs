@@ -178,10 +178,6 @@ impl ShardCtrlerService for Ctrl {
 
     async fn configure(&self, request: Request<ConfigureRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        let refused = request.configure.as_ref().and_then(care::objection);
-        if refused.is_some() {
-            return Ok(Response::new(AdminResponse { leader: None, response: refused }));
-        }
         self.admin(request.request_id, request.configure.map(Kind::Configure)).await
     }
 

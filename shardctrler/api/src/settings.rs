@@ -152,20 +152,16 @@ impl Setting {
                 },
             )?),
         };
+        if let ("node-lost-after-ms", Some(ms @ 1..NODE_LOST_AFTER_MS_MIN)) = (self.name, value) {
+            return Err(format!(
+                "{}: {ms} is too short to tell one failed node from several that failed together; \
+                 choose at least {NODE_LOST_AFTER_MS_MIN}, or 0 for never",
+                self.name
+            ));
+        }
         (self.set)(settings, value);
         Ok(())
     }
-}
-
-/// Why nobody may ask for this value, though the machine takes it; none: it is fine. Logs of earlier versions hold such values, and
-/// whatever version a replica runs, it must judge a log as the others do.
-pub fn objection(name: &str, value: &str) -> Option<String> {
-    let ms: u64 = value.parse().ok()?;
-    let hasty = name == "node-lost-after-ms" && (1..NODE_LOST_AFTER_MS_MIN).contains(&ms);
-    hasty.then(|| {
-        let why = "nodes that fall silent together are not all missed by then";
-        format!("{name}: {ms} is too short, {why}; choose at least {NODE_LOST_AFTER_MS_MIN}, or 0 for never")
-    })
 }
 
 #[cfg(test)]
@@ -173,22 +169,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silence_that_would_not_count_is_not_to_be_asked_for() {
-        let to_lost_after = |value| objection("node-lost-after-ms", value);
-        for value in ["0", "8000", "600000", "default", "many"] {
-            assert_eq!(to_lost_after(value), None, "{value}");
-        }
-        assert!(to_lost_after("1").is_some() && to_lost_after("7999").is_some());
-        assert_eq!(objection("moves-max", "1"), None);
+    fn node_lost_after_ms_is_zero_or_at_least_the_minimum() {
+        let setting = Setting::named("node-lost-after-ms").expect("it exists");
+        let accepts = |value| setting.change(&mut ClusterSettings::default(), value).is_ok();
+        assert!(["0", "8000", "600000", "default"].into_iter().all(accepts));
+        assert!(!accepts("1") && !accepts("7999"));
     }
 
     #[test]
     fn every_setting_is_set_and_read_under_its_own_name() {
         for (at, setting) in SETTINGS.iter().enumerate() {
             let mut settings = ClusterSettings::default();
-            setting.change(&mut settings, "1").expect("1 fits everywhere");
+            let value = setting.range.1;
+            setting.change(&mut settings, &value.to_string()).expect("the range is inclusive");
             for (other_at, other) in SETTINGS.iter().enumerate() {
-                assert_eq!(other.of(&settings), (at == other_at).then_some(1), "{}", other.name);
+                assert_eq!(other.of(&settings), (at == other_at).then_some(value), "{}", other.name);
             }
             setting.change(&mut settings, "default").expect("what was set can be left to the nodes");
             assert_eq!(settings, ClusterSettings::default());
