@@ -109,7 +109,7 @@ async fn a_replica_whose_log_lags_behind_the_commit_writes_them_once_too() {
 }
 
 fn came_ahead(node: &Node) -> u64 {
-    node.env.faults.marks().get(mark::TABLE_CAME_AHEAD).copied().unwrap_or(0)
+    node.env.faults.probes().get(mark::TABLE_CAME_AHEAD).copied().unwrap_or(0)
 }
 
 #[tokio::test(flavor = "multi_thread")]

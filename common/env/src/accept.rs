@@ -1,11 +1,12 @@
-//! Accepting connections from anybody, without letting anybody take them all.
+//! The accept loop of a node's ports, which bounds what unauthenticated peers can hold.
 //!
-//! * Each port has a [`Room`]: so many connections at a time, and never more than a part of the files that the process may
-//!   have open. A node that cannot open a file for its log is a dead node, and its ports are open to every stranger.
-//! * Who has connected must say something first, in time: on the gRPC port the preface of HTTP/2, after which the
-//!   keep-alive of the server notices the dead. On the HTTP port nothing is ever enough: all of the talk is in that time.
-//! * When there is no room, the oldest connection that has not said it makes room; if all have, the newcomer is refused.
-//!   So a crowd that says nothing keeps nobody out.
+//! * Each port has [`ConnectionLimits`]: a maximum number of connections, which is also capped at a fraction of the
+//!   process's file descriptor limit. A node that cannot open a log file has to stop.
+//! * A new connection must complete a handshake within a timeout. On the gRPC port the handshake is the HTTP/2
+//!   preface; after it, the server's keep-alive detects dead peers. On the HTTP port the handshake never completes,
+//!   so the timeout bounds the whole connection.
+//! * At the limit, the [`Acceptor`] evicts the oldest connection that has not completed its handshake. If there is
+//!   none, it refuses the new connection. Idle sockets therefore cannot lock clients out.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,28 +24,36 @@ use tokio_stream::Stream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
-/// What the connections to one port may take.
+/// The limits on the connections to one port.
 #[derive(Clone, Copy)]
-pub(crate) struct Room {
+pub(crate) struct ConnectionLimits {
     /// The most connections at a time.
     connections: usize,
-    /// At most one connection for so many files that the process may have open.
+    /// The port accepts at most the process's file descriptor limit divided by this number.
     files_each: usize,
-    /// How many bytes a connection must say to have a right to stay.
-    hello_bytes: usize,
-    /// How long it may take to say them.
-    hello_max: Duration,
+    /// The number of bytes that a peer must send to complete its handshake.
+    handshake_bytes: usize,
+    /// The time allowed for the handshake.
+    handshake_timeout: Duration,
 }
 
 /// For clients and the other nodes. The preface has 24 bytes.
-pub(crate) const GRPC: Room =
-    Room { connections: 16384, files_each: 2, hello_bytes: 24, hello_max: Duration::from_secs(10) };
+pub(crate) const GRPC: ConnectionLimits = ConnectionLimits {
+    connections: 16384,
+    files_each: 2,
+    handshake_bytes: 24,
+    handshake_timeout: Duration::from_secs(10),
+};
 /// For operators, who ask one short question with each connection. An answer takes as long as it takes to ask every
 /// controller in vain.
-pub(crate) const HTTP: Room =
-    Room { connections: 128, files_each: 8, hello_bytes: usize::MAX, hello_max: Duration::from_secs(30) };
+pub(crate) const HTTP: ConnectionLimits = ConnectionLimits {
+    connections: 128,
+    files_each: 8,
+    handshake_bytes: usize::MAX,
+    handshake_timeout: Duration::from_secs(30),
+};
 
-impl Room {
+impl ConnectionLimits {
     // Looked up each time, as an operator may change it while the process runs.
     fn connections_max(self) -> usize {
         let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
@@ -52,72 +61,71 @@ impl Room {
     }
 }
 
-/// How long to wait after the system could not accept, which it says again at once.
-const PAUSE: Duration = Duration::from_millis(100);
-/// How often at most the log says that there is no room.
-const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay after a failed `accept`, which would otherwise fail again at once.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The minimum interval between warnings in the log.
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The connections that come to a socket. Never ends, and gives no error: a server has nothing to do about one.
-pub(crate) struct Doors {
+/// The stream of a socket's accepted connections. It never ends, and it logs errors instead of yielding them.
+pub(crate) struct Acceptor {
     socket: TcpListener,
-    room: Room,
+    limits: ConnectionLimits,
     open: Arc<AtomicUsize>,
-    /// Who came and may have no right to stay yet, oldest first.
-    silent: VecDeque<Weak<Guest>>,
+    /// Connections that may not have completed their handshake, oldest first.
+    pending: VecDeque<Weak<Slot>>,
     pause: Option<Pin<Box<Sleep>>>,
-    complained: Option<Instant>,
+    warned_at: Option<Instant>,
 }
 
-impl Doors {
-    pub(crate) fn new(socket: TcpListener, room: Room) -> Self {
-        Self { socket, room, open: Arc::default(), silent: VecDeque::new(), pause: None, complained: None }
+impl Acceptor {
+    pub(crate) fn new(socket: TcpListener, limits: ConnectionLimits) -> Self {
+        Self { socket, limits, open: Arc::default(), pending: VecDeque::new(), pause: None, warned_at: None }
     }
 
     fn admit(&mut self, stream: TcpStream) -> Option<Connection> {
-        if self.open.load(Ordering::Acquire) >= self.room.connections_max() && !self.evict() {
-            let hint = match self.room.connections_max() < self.room.connections {
+        if self.open.load(Ordering::Acquire) >= self.limits.connections_max() && !self.evict() {
+            let hint = match self.limits.connections_max() < self.limits.connections {
                 true => "; a higher limit of open files (ulimit -n) makes room for more",
                 false => "",
             };
-            self.complain(&format!("no room for another connection: the newcomer is refused{hint}"), None);
+            self.warn(&format!("no room for another connection: the newcomer is refused{hint}"), None);
             return None;
         }
         // Nagle's delay on accepted sockets would add 40 ms to small answers.
         drop(stream.set_nodelay(true));
-        let guest = Guest::enter(&self.open);
-        self.silent.push_back(Arc::downgrade(&guest));
+        let slot = Slot::enter(&self.open);
+        self.pending.push_back(Arc::downgrade(&slot));
         self.forget_settled();
-        Some(Connection::new(stream, guest, self.room))
+        Some(Connection::new(stream, slot, self.limits))
     }
 
     // Those at the front that are gone or may stay.
     fn forget_settled(&mut self) {
-        while self.silent.front().is_some_and(|guest| guest.upgrade().is_none_or(|guest| guest.is_settled()))
-        {
-            self.silent.pop_front();
+        while self.pending.front().is_some_and(|slot| slot.upgrade().is_none_or(|slot| slot.is_settled())) {
+            self.pending.pop_front();
         }
     }
 
     // Its place is free at once; its socket closes as soon as the server looks at it.
     fn evict(&mut self) -> bool {
-        while let Some(guest) = self.silent.pop_front() {
-            if let Some(guest) = guest.upgrade().filter(|guest| !guest.is_settled()) {
-                guest.leave();
-                guest.evicted.cancel();
+        while let Some(slot) = self.pending.pop_front() {
+            if let Some(slot) = slot.upgrade().filter(|slot| !slot.is_settled()) {
+                slot.leave();
+                slot.evicted.cancel();
                 return true;
             }
         }
         false
     }
 
-    fn complain(&mut self, what: &str, error: Option<&io::Error>) {
+    fn warn(&mut self, what: &str, error: Option<&io::Error>) {
         let now = Instant::now();
-        if self.complained.is_none_or(|last| now - last >= COMPLAINT_INTERVAL) {
-            self.complained = Some(now);
+        if self.warned_at.is_none_or(|last| now - last >= WARN_INTERVAL) {
+            self.warned_at = Some(now);
             let open = self.open.load(Ordering::Relaxed);
             tracing::warn!(
                 open,
-                max = self.room.connections_max(),
+                max = self.limits.connections_max(),
                 error = error.map(tracing::field::display),
                 "{what}"
             );
@@ -125,50 +133,50 @@ impl Doors {
     }
 }
 
-impl Stream for Doors {
+impl Stream for Acceptor {
     type Item = io::Result<Connection>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let doors = self.get_mut();
+        let acceptor = self.get_mut();
         loop {
-            if let Some(pause) = &mut doors.pause {
+            if let Some(pause) = &mut acceptor.pause {
                 ready!(pause.as_mut().poll(cx));
-                doors.pause = None;
+                acceptor.pause = None;
             }
-            match ready!(doors.socket.poll_accept(cx)) {
+            match ready!(acceptor.socket.poll_accept(cx)) {
                 Ok((stream, _)) => {
-                    if let Some(connection) = doors.admit(stream) {
+                    if let Some(connection) = acceptor.admit(stream) {
                         return Poll::Ready(Some(Ok(connection)));
                     }
                 }
                 Err(error) => {
-                    doors.complain("cannot accept connections", Some(&error));
-                    doors.pause = Some(Box::pin(sleep(PAUSE)));
+                    acceptor.warn("cannot accept connections", Some(&error));
+                    acceptor.pause = Some(Box::pin(sleep(RETRY_DELAY)));
                 }
             }
         }
     }
 }
 
-/// What the doors know of one connection.
-struct Guest {
+/// One connection's share of the limit.
+struct Slot {
     open: Arc<AtomicUsize>,
     /// Whether it is one of `open`.
     counted: AtomicBool,
-    /// Whether it has said enough to stay.
-    greeted: AtomicBool,
+    /// Whether its handshake is complete.
+    established: AtomicBool,
     evicted: CancellationToken,
 }
 
-impl Guest {
+impl Slot {
     fn enter(open: &Arc<AtomicUsize>) -> Arc<Self> {
         open.fetch_add(1, Ordering::AcqRel);
-        let (counted, greeted) = (AtomicBool::new(true), AtomicBool::new(false));
-        Arc::new(Self { open: open.clone(), counted, greeted, evicted: CancellationToken::new() })
+        let (counted, established) = (AtomicBool::new(true), AtomicBool::new(false));
+        Arc::new(Self { open: open.clone(), counted, established, evicted: CancellationToken::new() })
     }
 
     fn is_settled(&self) -> bool {
-        self.greeted.load(Ordering::Acquire) || !self.counted.load(Ordering::Acquire)
+        self.established.load(Ordering::Acquire) || !self.counted.load(Ordering::Acquire)
     }
 
     fn leave(&self) {
@@ -178,7 +186,7 @@ impl Guest {
     }
 }
 
-impl Drop for Guest {
+impl Drop for Slot {
     fn drop(&mut self) {
         self.leave();
     }
@@ -187,30 +195,34 @@ impl Drop for Guest {
 /// An accepted connection.
 pub(crate) struct Connection {
     stream: TcpStream,
-    guest: Arc<Guest>,
-    /// None: it may stay.
-    hello: Option<Hello>,
+    slot: Arc<Slot>,
+    /// `None` once the handshake is complete.
+    handshake: Option<Handshake>,
 }
 
-/// The wait for the first words.
-struct Hello {
-    /// How many are missing.
+/// A handshake in progress.
+struct Handshake {
+    /// The number of bytes still to be received.
     bytes: usize,
     late: Pin<Box<Sleep>>,
     evicted: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 impl Connection {
-    fn new(stream: TcpStream, guest: Arc<Guest>, room: Room) -> Self {
-        let evicted = Box::pin(guest.evicted.clone().cancelled_owned());
-        let hello = Hello { bytes: room.hello_bytes, late: Box::pin(sleep(room.hello_max)), evicted };
-        Self { stream, guest, hello: Some(hello) }
+    fn new(stream: TcpStream, slot: Arc<Slot>, limits: ConnectionLimits) -> Self {
+        let evicted = Box::pin(slot.evicted.clone().cancelled_owned());
+        let handshake = Handshake {
+            bytes: limits.handshake_bytes,
+            late: Box::pin(sleep(limits.handshake_timeout)),
+            evicted,
+        };
+        Self { stream, slot, handshake: Some(handshake) }
     }
 
     // Asked at every turn, not only when there is nothing to read: a server may be waiting to write, or for its answer.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<&mut TcpStream> {
-        let over = self.hello.as_mut().is_some_and(|hello| {
-            hello.late.as_mut().poll(cx).is_ready() || hello.evicted.as_mut().poll(cx).is_ready()
+        let over = self.handshake.as_mut().is_some_and(|handshake| {
+            handshake.late.as_mut().poll(cx).is_ready() || handshake.evicted.as_mut().poll(cx).is_ready()
         });
         if over {
             Err(io::Error::new(io::ErrorKind::TimedOut, "its time is over"))
@@ -229,11 +241,11 @@ impl AsyncRead for Connection {
         let this = self.get_mut();
         let before = buffer.filled().len();
         let polled = Pin::new(this.check(cx)?).poll_read(cx, buffer);
-        if let Some(hello) = &mut this.hello {
-            hello.bytes = hello.bytes.saturating_sub(buffer.filled().len() - before);
-            if hello.bytes == 0 {
-                this.guest.greeted.store(true, Ordering::Release);
-                this.hello = None;
+        if let Some(handshake) = &mut this.handshake {
+            handshake.bytes = handshake.bytes.saturating_sub(buffer.filled().len() - before);
+            if handshake.bytes == 0 {
+                this.slot.established.store(true, Ordering::Release);
+                this.handshake = None;
             }
         }
         polled
@@ -281,56 +293,56 @@ mod tests {
 
     use super::*;
 
-    async fn pair(doors: &mut Doors) -> (TcpStream, Connection) {
-        let address = doors.socket.local_addr().expect("bound");
+    async fn pair(acceptor: &mut Acceptor) -> (TcpStream, Connection) {
+        let address = acceptor.socket.local_addr().expect("bound");
         let client = TcpStream::connect(address).await.expect("it listens");
-        (client, doors.next().await.expect("never ends").expect("no errors"))
+        (client, acceptor.next().await.expect("never ends").expect("no errors"))
     }
 
-    async fn doors(room: Room) -> Doors {
-        Doors::new(TcpListener::bind("127.0.0.1:0").await.expect("a free port"), room)
+    async fn acceptor(limits: ConnectionLimits) -> Acceptor {
+        Acceptor::new(TcpListener::bind("127.0.0.1:0").await.expect("a free port"), limits)
     }
 
     #[tokio::test]
     async fn the_oldest_silent_connection_makes_room_and_one_that_spoke_does_not() {
-        let mut doors = doors(GRPC).await;
-        let (mut spoke, mut first) = pair(&mut doors).await;
-        spoke.write_all(&[7; GRPC.hello_bytes]).await.expect("open");
-        first.read_exact(&mut [0; GRPC.hello_bytes]).await.expect("it spoke");
-        let (_silent, mut second) = pair(&mut doors).await;
-        let (_also_silent, mut third) = pair(&mut doors).await;
-        assert_eq!(doors.open.load(Ordering::Relaxed), 3);
+        let mut acceptor = acceptor(GRPC).await;
+        let (mut spoke, mut first) = pair(&mut acceptor).await;
+        spoke.write_all(&[7; GRPC.handshake_bytes]).await.expect("open");
+        first.read_exact(&mut [0; GRPC.handshake_bytes]).await.expect("it spoke");
+        let (_idle, mut second) = pair(&mut acceptor).await;
+        let (_also_idle, mut third) = pair(&mut acceptor).await;
+        assert_eq!(acceptor.open.load(Ordering::Relaxed), 3);
 
-        assert!(doors.evict(), "one is silent");
-        assert_eq!(doors.open.load(Ordering::Relaxed), 2, "its place is free at once");
+        assert!(acceptor.evict(), "one has sent nothing");
+        assert_eq!(acceptor.open.load(Ordering::Relaxed), 2, "its place is free at once");
         assert_eq!(second.read_u8().await.expect_err("evicted").kind(), io::ErrorKind::TimedOut);
-        assert!(doors.evict() && third.read_u8().await.is_err());
-        assert!(!doors.evict(), "only one is left, and it spoke");
+        assert!(acceptor.evict() && third.read_u8().await.is_err());
+        assert!(!acceptor.evict(), "only one is left, and it spoke");
         spoke.write_all(b"x").await.expect("open");
         assert_eq!(first.read_u8().await.expect("it goes on"), b'x');
         drop((first, second, third));
-        assert_eq!(doors.open.load(Ordering::Relaxed), 0);
+        assert_eq!(acceptor.open.load(Ordering::Relaxed), 0);
     }
 
     #[tokio::test]
     async fn who_says_too_little_in_time_is_dropped() {
-        let mut doors = doors(GRPC).await;
-        let (mut client, mut connection) = pair(&mut doors).await;
-        client.write_all(&[7; GRPC.hello_bytes - 1]).await.expect("open");
-        connection.read_exact(&mut [0; GRPC.hello_bytes - 1]).await.expect("these came");
+        let mut acceptor = acceptor(GRPC).await;
+        let (mut client, mut connection) = pair(&mut acceptor).await;
+        client.write_all(&[7; GRPC.handshake_bytes - 1]).await.expect("open");
+        connection.read_exact(&mut [0; GRPC.handshake_bytes - 1]).await.expect("these came");
         tokio::time::pause();
-        tokio::time::advance(GRPC.hello_max).await;
+        tokio::time::advance(GRPC.handshake_timeout).await;
         assert_eq!(connection.read_u8().await.expect_err("late").kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
     async fn an_operators_question_gives_no_right_to_stay() {
-        let mut doors = doors(HTTP).await;
-        let (mut client, mut connection) = pair(&mut doors).await;
+        let mut acceptor = acceptor(HTTP).await;
+        let (mut client, mut connection) = pair(&mut acceptor).await;
         client.write_all(&[7; 1000]).await.expect("open");
         connection.read_exact(&mut [0; 1000]).await.expect("these came");
         connection.write_all(b"an answer").await.expect("it has its time");
-        assert!(doors.evict(), "it makes room for others");
+        assert!(acceptor.evict(), "it makes room for others");
         assert_eq!(connection.write_u8(1).await.expect_err("evicted").kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -1,14 +1,17 @@
-//! Fault sites and marks: places in the code where a simulation may make the unusual happen, and places whose passing
-//! is worth counting. In production both are nothing: one branch on an absent pointer.
+//! Failpoints and code probes.
+//!
+//! A *failpoint* is a place where the simulator can force rare but legal behaviour, like `BUGGIFY` in FoundationDB.
+//! A *code probe* counts how often a run reaches a place, so that the simulator can fail a campaign that never
+//! covered it. In production each costs one branch.
 //!
 //! ```text
-//!   if env.faults.fires(site::LOST_WAKE_UP) { return; }     a quarter of the seeds use a site at all,
-//!                                                          then it fires in a twentieth of the calls
-//!   env.faults.seen(mark::MOVE_SEALED);                     "sometimes": a night without it is red
+//! if env.faults.fires(failpoint::LOST_WAKE_UP) { return; }
+//! env.faults.seen(probe::MOVE_SEALED);
 //! ```
 //!
-//! A site may only do what could happen anyway: be slow, small, early or late; lose what may be lost. Every name stands
-//! in one of the two lists below.
+//! A seed enables each failpoint with probability 1/4, and an enabled failpoint fires on 1 in 20 calls. A failpoint
+//! may only cause what could happen anyway: a delay, an early timeout, a tiny batch, or the loss of something that
+//! may be lost. Every name is declared in [`failpoint`] or [`probe`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,14 +28,14 @@ macro_rules! names {
     };
 }
 
-/// Where a fault may be made.
-pub mod site {
+/// The names of the failpoints.
+pub mod failpoint {
     names! {
-        /// Every site.
+        /// Every failpoint.
         ALL;
-        /// A piece of a moving shard is asked for with a few bytes as its bound: one row a piece.
+        /// A chunk of a moving shard is asked for with a few bytes as its bound: one row a chunk.
         TINY_TRANSFER_CHUNK = "tiny_transfer_chunk";
-        /// A move takes no notice of clients: the next piece of the base copy follows while the last one is being recorded.
+        /// A move takes no notice of clients: the next chunk of the base copy follows while the last one is being recorded.
         HASTY_MOVE = "hasty_move";
         /// A follower lets go of a table that came ahead before its entry is there.
         FORGOTTEN_TABLE = "forgotten_table";
@@ -75,10 +78,10 @@ pub mod site {
     }
 }
 
-/// What is worth counting.
-pub mod mark {
+/// The names of the code probes.
+pub mod probe {
     names! {
-        /// Every mark.
+        /// Every probe.
         ALL;
         /// A replica became leader.
         ELECTION_WON = "election_won";
@@ -98,17 +101,17 @@ pub mod mark {
         REPLICA_REPLACED = "replica_replaced";
         /// A group's leader recorded a new configuration.
         MOVE_ADOPTED = "move_adopted";
-        /// A step of some work, such as a piece of a copy, was proposed while the one before it was being recorded.
+        /// A step of some work, such as a chunk of a copy, was proposed while the one before it was being recorded.
         STEP_AHEAD = "step_ahead";
-        /// The first piece of a moving shard was recorded at the new owner.
+        /// The first chunk of a moving shard was recorded at the new owner.
         MOVE_FIRST_CHUNK = "move_first_chunk";
-        /// A further piece of the base copy was recorded.
+        /// A further chunk of the base copy was recorded.
         MOVE_MID_COPY = "move_mid_copy";
-        /// A piece of what changed meanwhile was recorded.
+        /// A chunk of what changed meanwhile was recorded.
         MOVE_DELTA = "move_delta";
         /// The old owner was sealed.
         MOVE_SEALED = "move_sealed";
-        /// The last piece was recorded: the new owner serves.
+        /// The last chunk was recorded: the new owner serves.
         MOVE_INSTALLED = "move_installed";
         /// The old owner deleted.
         MOVE_DELETED = "move_deleted";
@@ -129,110 +132,113 @@ pub mod mark {
     }
 }
 
+#[doc(hidden)]
+pub use {Failpoints as Faults, failpoint as site, probe as mark};
+
 /// How the seeded faults are drawn.
 const ACTIVE_IN: u64 = 4;
 const FIRES_IN: u64 = 20;
 
-/// The faults and marks of an environment. Cheap to clone.
+/// The failpoints and code probes of an environment. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Faults(Option<Arc<Mutex<Seeded>>>);
+pub struct Failpoints(Option<Arc<Mutex<Seeded>>>);
 
 struct Seeded {
     seed: u64,
     quiet: bool,
     favoured: BTreeSet<&'static str>,
-    sites: BTreeMap<&'static str, Site>,
-    marks: BTreeMap<&'static str, u64>,
+    failpoints: BTreeMap<&'static str, FailpointState>,
+    probes: BTreeMap<&'static str, u64>,
     hook: Option<Hook>,
 }
 
-/// Called at every mark with its name.
+/// Called at every probe with its name.
 type Hook = Arc<dyn Fn(&'static str) + Send + Sync>;
 
-/// One site's own random numbers: another site, or another call of one, does not change what this one does.
-struct Site {
+/// One failpoint's own random numbers: another failpoint, or another call of one, does not change what this one does.
+struct FailpointState {
     active: bool,
     random: u64,
     fired: u64,
 }
 
-impl fmt::Debug for Faults {
+impl fmt::Debug for Failpoints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_some() { "seeded faults" } else { "no faults" })
     }
 }
 
-impl Faults {
+impl Failpoints {
     /// No faults, and nothing is counted: production.
     pub fn none() -> Self {
         Self(None)
     }
 
-    /// Faults that follow from `seed`.
+    /// Failpoints that follow from `seed`.
     pub fn seeded(seed: u64) -> Self {
         let seeded = Seeded {
             seed,
             quiet: false,
             favoured: BTreeSet::new(),
-            sites: BTreeMap::new(),
-            marks: BTreeMap::new(),
+            failpoints: BTreeMap::new(),
+            probes: BTreeMap::new(),
             hook: None,
         };
         Self(Some(Arc::new(Mutex::new(seeded))))
     }
 
-    /// Marks are counted and nothing ever fires.
+    /// Probes are counted and nothing ever fires.
     pub fn counting() -> Self {
         let faults = Self::seeded(0);
         faults.set_quiet(true);
         faults
     }
 
-    /// From now on this site fires every other time, whatever the seed says, and when all else is quiet too: what it makes happen
+    /// From now on this failpoint fires every other time, whatever the seed says, and when all else is quiet too: what it makes happen
     /// would otherwise be too rare to be tested.
-    pub fn favour(&self, site: &'static str) {
+    pub fn favour(&self, failpoint: &'static str) {
         if let Some(seeded) = &self.0 {
-            seeded.lock().favoured.insert(site);
+            seeded.lock().favoured.insert(failpoint);
         }
     }
 
-    /// Ends what [`Faults::favour`] began.
-    pub fn forget(&self, site: &'static str) {
+    /// Ends what [`Failpoints::favour`] began.
+    pub fn forget(&self, failpoint: &'static str) {
         if let Some(seeded) = &self.0 {
-            seeded.lock().favoured.remove(site);
+            seeded.lock().favoured.remove(failpoint);
         }
     }
 
-    /// Whether anybody counts: what only a mark needs to know need not be found out otherwise.
+    /// Whether anybody counts: what only a probe needs to know need not be found out otherwise.
     #[inline]
     pub fn counts(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Whether the fault at `site` is to happen now.
+    /// Whether the fault at `failpoint` is to happen now.
     #[inline]
-    pub fn fires(&self, site: &'static str) -> bool {
-        self.0.as_ref().is_some_and(|seeded| seeded.lock().fires(site))
+    pub fn fires(&self, failpoint: &'static str) -> bool {
+        self.0.as_ref().is_some_and(|seeded| seeded.lock().fires(failpoint))
     }
 
-    /// `odd` if the fault at `site` is to happen now, else `normal`.
+    /// `odd` if the fault at `failpoint` is to happen now, else `normal`.
     #[inline]
-    pub fn choose<T>(&self, site: &'static str, normal: T, odd: T) -> T {
-        if self.fires(site) { odd } else { normal }
+    pub fn choose<T>(&self, failpoint: &'static str, normal: T, odd: T) -> T {
+        if self.fires(failpoint) { odd } else { normal }
     }
 
-    /// Counts that `mark` was passed.
+    /// Counts that `probe` was passed.
     #[inline]
-    pub fn seen(&self, mark: &'static str) {
+    pub fn seen(&self, probe: &'static str) {
         let Some(seeded) = &self.0 else { return };
         let hook = {
             let mut seeded = seeded.lock();
-            *seeded.marks.entry(mark).or_default() += 1;
+            *seeded.probes.entry(probe).or_default() += 1;
             seeded.hook.clone()
         };
         // Outside the lock: the hook may ask for faults itself.
         if let Some(hook) = hook {
-            hook(mark);
+            hook(probe);
         }
     }
 
@@ -243,59 +249,59 @@ impl Faults {
         }
     }
 
-    /// Calls `hook` at every mark, in the task that passes it, after the hooks that are there already.
-    pub fn on_mark(&self, hook: impl Fn(&'static str) + Send + Sync + 'static) {
+    /// Calls `hook` at every probe, in the task that passes it, after the hooks that are there already.
+    pub fn on_probe(&self, hook: impl Fn(&'static str) + Send + Sync + 'static) {
         let Some(seeded) = &self.0 else { return };
         let mut seeded = seeded.lock();
         let earlier = seeded.hook.take();
-        seeded.hook = Some(Arc::new(move |mark| {
+        seeded.hook = Some(Arc::new(move |probe| {
             if let Some(earlier) = &earlier {
-                earlier(mark);
+                earlier(probe);
             }
-            hook(mark);
+            hook(probe);
         }));
     }
 
-    /// How often each site has fired; those that never did are left out.
+    /// How often each failpoint has fired; those that never did are left out.
     pub fn fired(&self) -> BTreeMap<&'static str, u64> {
         let Some(seeded) = &self.0 else { return BTreeMap::new() };
         let seeded = seeded.lock();
         seeded
-            .sites
+            .failpoints
             .iter()
-            .filter(|(_, site)| site.fired > 0)
-            .map(|(name, site)| (*name, site.fired))
+            .filter(|(_, failpoint)| failpoint.fired > 0)
+            .map(|(name, failpoint)| (*name, failpoint.fired))
             .collect()
     }
 
-    /// How often each mark was passed; those that never were are left out.
-    pub fn marks(&self) -> BTreeMap<&'static str, u64> {
-        self.0.as_ref().map_or_else(BTreeMap::new, |seeded| seeded.lock().marks.clone())
+    /// How often each probe was passed; those that never were are left out.
+    pub fn probes(&self) -> BTreeMap<&'static str, u64> {
+        self.0.as_ref().map_or_else(BTreeMap::new, |seeded| seeded.lock().probes.clone())
     }
 }
 
 impl Seeded {
     fn fires(&mut self, name: &'static str) -> bool {
         let seed = self.seed;
-        let site = self.sites.entry(name).or_insert_with(|| Site::new(seed, name));
+        let failpoint = self.failpoints.entry(name).or_insert_with(|| FailpointState::new(seed, name));
         let fires = match self.favoured.contains(name) {
-            true => site.next().is_multiple_of(2),
-            false => !self.quiet && site.active && site.next().is_multiple_of(FIRES_IN),
+            true => failpoint.next().is_multiple_of(2),
+            false => !self.quiet && failpoint.active && failpoint.next().is_multiple_of(FIRES_IN),
         };
         if !fires {
             return false;
         }
-        site.fired += 1;
+        failpoint.fired += 1;
         true
     }
 }
 
-impl Site {
+impl FailpointState {
     fn new(seed: u64, name: &str) -> Self {
         let own = name.bytes().fold(seed, |hash, byte| mix(hash ^ u64::from(byte)));
-        let mut site = Self { active: false, random: own, fired: 0 };
-        site.active = site.next().is_multiple_of(ACTIVE_IN);
-        site
+        let mut failpoint = Self { active: false, random: own, fired: 0 };
+        failpoint.active = failpoint.next().is_multiple_of(ACTIVE_IN);
+        failpoint
     }
 
     fn next(&mut self) -> u64 {
@@ -316,14 +322,14 @@ mod tests {
     use super::*;
 
     fn firings(seed: u64, name: &'static str) -> Vec<bool> {
-        let faults = Faults::seeded(seed);
+        let faults = Failpoints::seeded(seed);
         (0..2000).map(|_| faults.fires(name)).collect()
     }
 
     #[test]
-    fn a_quarter_of_the_seeds_use_a_site_and_then_a_twentieth_of_the_calls_fires() {
+    fn a_quarter_of_the_seeds_use_a_failpoint_and_then_a_twentieth_of_the_calls_fires() {
         let active: Vec<_> = (0..1000)
-            .map(|seed| firings(seed, site::TINY_ENTRY).iter().filter(|fired| **fired).count())
+            .map(|seed| firings(seed, failpoint::TINY_ENTRY).iter().filter(|fired| **fired).count())
             .filter(|count| *count > 0)
             .collect();
         assert!((200..300).contains(&active.len()), "{} of 1000 seeds", active.len());
@@ -331,40 +337,41 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_fires_the_same_and_other_sites_do_not_matter() {
-        let seed = (0..100).find(|seed| firings(*seed, site::TINY_ENTRY).contains(&true)).expect("a seed");
-        let faults = Faults::seeded(seed);
+    fn the_same_seed_fires_the_same_and_other_failpoints_do_not_matter() {
+        let seed =
+            (0..100).find(|seed| firings(*seed, failpoint::TINY_ENTRY).contains(&true)).expect("a seed");
+        let faults = Failpoints::seeded(seed);
         let between = (0..2000).map(|_| {
-            faults.fires(site::TINY_LOG_READ);
-            faults.fires(site::TINY_ENTRY)
+            faults.fires(failpoint::TINY_LOG_READ);
+            faults.fires(failpoint::TINY_ENTRY)
         });
-        assert_eq!(between.collect::<Vec<_>>(), firings(seed, site::TINY_ENTRY));
+        assert_eq!(between.collect::<Vec<_>>(), firings(seed, failpoint::TINY_ENTRY));
         faults.set_quiet(true);
-        assert!((0..2000).all(|_| !faults.fires(site::TINY_ENTRY)));
+        assert!((0..2000).all(|_| !faults.fires(failpoint::TINY_ENTRY)));
     }
 
     #[test]
     fn production_neither_fires_nor_counts() {
-        let faults = Faults::none();
-        faults.seen(mark::DEDUP_HIT);
-        assert!(site::ALL.iter().all(|site| !faults.fires(site)));
-        assert!(faults.marks().is_empty() && faults.fired().is_empty());
+        let faults = Failpoints::none();
+        faults.seen(probe::DEDUP_HIT);
+        assert!(failpoint::ALL.iter().all(|failpoint| !faults.fires(failpoint)));
+        assert!(faults.probes().is_empty() && faults.fired().is_empty());
     }
 
     #[test]
     fn every_hook_is_called_in_turn() {
-        let (faults, called) = (Faults::counting(), Arc::new(Mutex::new(Vec::new())));
+        let (faults, called) = (Failpoints::counting(), Arc::new(Mutex::new(Vec::new())));
         for number in 0..3 {
             let called = called.clone();
-            faults.on_mark(move |mark| called.lock().push((number, mark)));
+            faults.on_probe(move |probe| called.lock().push((number, probe)));
         }
-        faults.seen(mark::MOVE_SEALED);
-        assert_eq!(*called.lock(), [0, 1, 2].map(|number| (number, mark::MOVE_SEALED)));
+        faults.seen(probe::MOVE_SEALED);
+        assert_eq!(*called.lock(), [0, 1, 2].map(|number| (number, probe::MOVE_SEALED)));
     }
 
     #[test]
     fn names_are_there_once() {
-        let mut all: Vec<_> = site::ALL.iter().chain(mark::ALL).collect();
+        let mut all: Vec<_> = failpoint::ALL.iter().chain(probe::ALL).collect();
         let count = all.len();
         all.sort();
         all.dedup();

@@ -1,7 +1,10 @@
-//! The environment: everything by which code touches the world outside its own memory. Production fills it with the
-//! real things, a simulation with seeded ones; nothing else differs between the two.
+//! The environment: the clock, randomness, tasks, network and failpoints that a node or a client runs with.
 //!
-//! Timers are not here: they are always `tokio::time`, which a simulation pauses.
+//! Production code reaches these only through an [`Environment`]. [`Environment::real`] uses the operating system;
+//! the simulator supplies seeded implementations, which makes a run reproducible. Timers are not part of the
+//! environment: all code uses `tokio::time`, which the simulator pauses and advances.
+//!
+//! The crate also holds the workspace's one [`Backoff`] and one [`RateLimiter`].
 
 mod accept;
 mod backoff;
@@ -19,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use crate::backoff::Backoff;
-use crate::failpoints::Faults;
+use crate::failpoints::Failpoints;
 use crate::net::{Network, TcpNetwork};
 use crate::process::Process;
 pub use crate::rate_limiter::RateLimiter;
@@ -93,8 +96,8 @@ pub struct Environment {
     pub network: Arc<dyn Network>,
     /// Tasks.
     pub spawner: Spawner,
-    /// Faults made on purpose, and marks that are counted; none in production.
-    pub faults: Faults,
+    /// Failpoints and code probes. They are disabled in production.
+    pub faults: Failpoints,
 }
 
 impl Environment {
@@ -105,7 +108,7 @@ impl Environment {
             random: Arc::new(ThreadRandom),
             network: Arc::new(TcpNetwork::default()),
             spawner: Spawner::default(),
-            faults: Faults::none(),
+            faults: Failpoints::none(),
         }
     }
 

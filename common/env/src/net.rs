@@ -1,8 +1,9 @@
-//! How gRPC calls leave and enter a process.
+//! The network interface through which gRPC calls leave and enter a process.
 //!
-//! The seam lies above HTTP/2: a [`Network`] hands out *services* (an HTTP request in, an HTTP response out), over
-//! which tonic's generated clients work unchanged, and takes the [`Routes`] of a server. A simulation connects
-//! the two directly, frame by frame, and loses, delays and repeats what it likes; the bytes are the real ones.
+//! The interface sits above HTTP/2. A [`Network`] hands out tower services that map an HTTP request to an HTTP
+//! response, so tonic's generated clients work unchanged, and it serves a server's [`Routes`]. [`TcpNetwork`] is the
+//! production implementation. The simulator connects clients to routes in memory and drops, delays and duplicates
+//! the encoded frames.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -18,7 +19,7 @@ use tonic::transport::{Endpoint, Server};
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
-use crate::accept::{self, Doors};
+use crate::accept::{self, Acceptor};
 
 /// Any error below a gRPC call.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -44,9 +45,9 @@ pub type GrpcService = BoxCloneSyncService<http::Request<Body>, http::Response<B
 pub type StoreService =
     BoxCloneSyncService<http::Request<bytes::Bytes>, http::Response<bytes::Bytes>, std::io::Error>;
 
-/// Traffic that must not wait behind other traffic has a connection of its own to the same address.
+/// A class of traffic. Each class has its own connection to a peer, which avoids head-of-line blocking.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Lane {
+pub enum ConnectionClass {
     /// Heartbeats and votes: tiny, and a leader's life depends on them.
     Heartbeat,
     /// Replication streams.
@@ -56,6 +57,9 @@ pub enum Lane {
     /// Clients' requests and everything else.
     Client,
 }
+
+#[doc(hidden)]
+pub use ConnectionClass as Lane;
 
 /// An address that cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -102,9 +106,9 @@ pub trait Listener: Send {
 /// Connects to other processes and listens for them.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
-    /// The service at `address` (`host:port`) on one lane. Connects when first used, reconnects by itself; every
-    /// caller of one address and lane shares a connection. A deadline per call is the caller's duty.
-    fn connect(&self, address: &str, lane: Lane) -> Result<GrpcService, NetworkError>;
+    /// The service at `address` (`host:port`) for one class of traffic. Connects when first used, reconnects by itself; every
+    /// caller of one address and class shares a connection. A deadline per call is the caller's duty.
+    fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError>;
 
     /// Binds `address`; port 0 asks for any free one.
     async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError>;
@@ -118,7 +122,7 @@ pub trait Network: Send + Sync + 'static {
 /// HTTP/2 over TCP.
 #[derive(Default)]
 pub struct TcpNetwork {
-    services: Mutex<HashMap<(String, Lane), GrpcService>>,
+    services: Mutex<HashMap<(String, ConnectionClass), GrpcService>>,
 }
 
 /// How long a connect may take.
@@ -140,13 +144,13 @@ const CALLS_MAX: u32 = 8192;
 
 #[async_trait]
 impl Network for TcpNetwork {
-    fn connect(&self, address: &str, lane: Lane) -> Result<GrpcService, NetworkError> {
+    fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
         let mut services = self.services.lock();
-        if let Some(service) = services.get(&(address.to_owned(), lane)) {
+        if let Some(service) = services.get(&(address.to_owned(), class)) {
             return Ok(service.clone());
         }
         let service = connect_tcp(address)?;
-        services.insert((address.to_owned(), lane), service.clone());
+        services.insert((address.to_owned(), class), service.clone());
         Ok(service)
     }
 
@@ -193,16 +197,16 @@ impl Listener for Tcp {
             .max_frame_size(FRAME_BYTES)
             .max_concurrent_streams(CALLS_MAX)
             .add_routes(routes)
-            .serve_with_incoming_shutdown(Doors::new(socket, accept::GRPC), stop.cancelled_owned())
+            .serve_with_incoming_shutdown(Acceptor::new(socket, accept::GRPC), stop.cancelled_owned())
             .await
             .map_err(|source| NetworkError::Serve { address, source: source.into() })
     }
 }
 
-/// Serves HTTP/1.1 to operators, with the guard of the gRPC port and a smaller room. Ends only with an error.
+/// Serves HTTP/1.1 to operators, with a lower connection limit than the gRPC port. Ends only with an error.
 ///
 /// A connection is for one question: answers must say that it closes, and it is cut when its time is over.
 pub async fn serve_operators(socket: TcpListener, routes: Routes) -> Result<(), BoxError> {
-    let doors = Doors::new(socket, accept::HTTP);
-    Ok(Server::builder().accept_http1(true).add_routes(routes).serve_with_incoming(doors).await?)
+    let acceptor = Acceptor::new(socket, accept::HTTP);
+    Ok(Server::builder().accept_http1(true).add_routes(routes).serve_with_incoming(acceptor).await?)
 }

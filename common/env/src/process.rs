@@ -1,8 +1,8 @@
-//! Whose task it is. A simulation runs several processes in its own, and pauses one of them as SIGSTOP would: none of its tasks
-//! runs until it goes on, and what their timers and messages had to say meanwhile comes all at once.
+//! Attributes tasks to simulated processes, so that the simulator can pause one as SIGSTOP would.
 //!
-//! A task belongs to the process of the task that starts it, if that is done with [`Process::spawn`]. In production all are of
-//! the real process: nothing is wrapped, and starting a task costs a look at a thread-local more.
+//! A task started with [`Process::spawn`] belongs to that process. While a process is paused none of its tasks is
+//! polled; when it resumes, they see all the timers and messages that came due in the meantime. In production every
+//! task belongs to the real process, futures are not wrapped, and a spawn costs one extra thread-local read.
 
 use std::cell::Cell;
 use std::future::Future;

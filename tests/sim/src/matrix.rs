@@ -202,7 +202,7 @@ pub async fn trouble(world: &Arc<World>, client: &Client, cell: Cell) -> Result<
 fn watch_for(world: &Arc<World>, shard: ShardId, victim: MachineId, cell: Cell) -> Arc<Mutex<Course>> {
     let course = Arc::new(Mutex::new(Course::default()));
     let (weak, seen) = (Arc::downgrade(world), course.clone());
-    world.faults.on_mark(move |mark| {
+    world.faults.on_probe(move |mark| {
         let Some(world) = weak.upgrade().filter(|_| STEPS.iter().any(|(_, step)| *step == mark)) else {
             return;
         };

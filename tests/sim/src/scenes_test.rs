@@ -123,7 +123,7 @@ impl Scene {
     /// Group 2's nodes and those of group 1 lose each other, and nobody else, when a move passes this step.
     fn cut_at(&self, step: &'static str) {
         let (net, done) = (self.world.net.clone(), Mutex::new(false));
-        self.world.faults.on_mark(move |mark| {
+        self.world.faults.on_probe(move |mark| {
             if mark == step && !std::mem::replace(&mut *done.lock(), true) {
                 for (one, other) in SOURCE.into_iter().flat_map(|one| TARGET.map(|other| (one, other))) {
                     net.block(one, other);

@@ -45,7 +45,7 @@ impl Watch {
     pub fn new(world: Arc<World>) -> Self {
         let step = Arc::new(Notify::new());
         let taken = step.clone();
-        world.faults.on_mark(move |mark| {
+        world.faults.on_probe(move |mark| {
             if STEPS.contains(&mark) {
                 taken.notify_one();
             }

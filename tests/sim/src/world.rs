@@ -423,7 +423,7 @@ impl World {
         add("net_", self.net.counts());
         add("", self.store.counts());
         add("site_", self.faults.fired());
-        add("", self.faults.marks());
+        add("", self.faults.probes());
         let torn = self.machines.values().map(|machine| machine.drive.counts().torn).sum();
         counts.insert("torn_changes".to_owned(), torn);
         named(counts)

@@ -115,7 +115,7 @@ async fn crash_once(seed: u64) {
     tokio::time::sleep(Duration::from_secs(20)).await;
     let (applied, digest) = node.digest(GroupId::CONTROLLER).expect("a controller");
     assert!(applied > 0 && digest != 0 && node.digest(GroupId(7)).is_none());
-    assert!(faults.marks().contains_key(mark::ELECTION_WON), "{:?}", faults.marks());
+    assert!(faults.probes().contains_key(mark::ELECTION_WON), "{:?}", faults.probes());
     node.stop().await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(tasks(), 0, "seed {seed}: tasks of a stopped node live on");
@@ -145,7 +145,7 @@ fn a_replica_whose_rows_could_not_be_written_for_a_while_comes_back() {
         let env = environment(3);
         let (failing, once) = (disk.clone(), std::sync::Once::new());
         // As soon as it leads: its first snapshot fails. The log is sound all the while.
-        env.faults.on_mark(move |name| {
+        env.faults.on_probe(move |name| {
             if name == mark::ELECTION_WON {
                 once.call_once(|| {
                     let only = Some(Target::Data);

@@ -230,7 +230,7 @@ pub fn run(seed: u64, overrides: &Overrides) -> anyhow::Result<Outcome> {
     // Whatever still runs ends here, before the record is read.
     drop(sim);
     let mut counts = std::mem::take(&mut *stage.counts.lock());
-    counts.extend(lives.marks.marks().into_iter().map(|(name, count)| (name.to_owned(), count)));
+    counts.extend(lives.marks.probes().into_iter().map(|(name, count)| (name.to_owned(), count)));
     counts.insert("torn_changes".to_owned(), disks.iter().map(|disk| disk.counts().torn).sum());
     Ok(finish(description(seed, overrides), &stage, record.take(), simulated, counts))
 }
