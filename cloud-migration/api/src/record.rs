@@ -168,7 +168,7 @@ pub struct Group {
     /// It did not answer when it was to be thawed: it thaws by itself when its lease ends.
     #[prost(bool, tag = "13")]
     pub unreached: bool,
-    /// A node has begun its plan, so it has pinned it. Records of earlier versions do not say so: see [`Group::is_pinned`].
+    /// A node holds a checkpoint of the group and has begun to plan its files.
     #[prost(bool, tag = "14")]
     pub pinned: bool,
 }
@@ -275,7 +275,7 @@ impl Group {
 
     /// Whether it can be dumped without being read-only.
     pub fn is_pinned(&self) -> bool {
-        self.pinned || self.planned_all
+        self.pinned
     }
 
     /// Whether files of it have yet to be planned, dumped or sent.

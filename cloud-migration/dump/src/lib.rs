@@ -1,26 +1,28 @@
-//! The format of a dump: what lies at the target after a cloud migration, byte for byte.
+//! The format of a dump: the objects that a cloud migration writes to its target.
 //!
 //! ```text
-//!   PREFIX/m7-a1/plan.json               what is to be dumped: every file with its range        first
-//!   PREFIX/m7-a1/g3/s00017-0000.kvd      the rows of one range of one shard                     any order
-//!   PREFIX/MANIFEST.json                 every file with its length, digest and counts          last, create-only
+//!   PREFIX/m7-a1/plan.json            the files to be written and their key ranges    written first
+//!   PREFIX/m7-a1/g3/s00017-0000.kvd   the rows of one key range of one shard          in any order
+//!   PREFIX/MANIFEST.json              each file's length, digest and counts           last, create-only
 //!
 //!   .kvd:   magic | header | block ... block | index | footer | tail
 //! ```
 //!
-//! A file holds *logical* rows: keys with value, version and expiry, and what a shard remembers of its clients. Nothing in
-//! a row says which shard it lay in, so a cluster with another number of shards can take them.
+//! A file holds logical rows: keys with their value, version and expiry time, and the client sessions that make
+//! retries apply once. A row does not name its shard, so a cluster with a different shard count can restore it.
 //!
-//! * The same rows under the same header give the same bytes, whoever writes them: no clock, no node, no chance is in them.
-//! * Rows stand in strictly ascending [`Position`], and every row lies inside the header's range.
-//! * Each byte is under a checksum: crc32c for each section, which names the block that rotted, and blake3 for the file.
-//! * [`Sums`] do not depend on the order of rows or on how they are cut into files: the sum over a dump can be compared with
-//!   the sum over a cluster with other shards.
-//! * A reader believes no length before its bound, and gives out no row of a block whose checksum is wrong.
+//! # Invariants
+//!
+//! * Encoding is deterministic: the same header and rows give the same bytes on every node.
+//! * Rows are in strictly ascending [`Position`] order and lie within the header's range.
+//! * Checksums cover every byte: CRC32C for each section, which locates corruption, and BLAKE3 for the whole file.
+//! * [`Sums`] depend neither on the order of rows nor on how they are split into files, so a dump can be compared
+//!   with a cluster that has a different shard count.
+//! * The reader checks every length against a limit, and returns no row from a block with a bad checksum.
 //! * A prefix without a manifest is not a dump.
 //!
-//! Everything here works on [`std::io::Read`] and [`std::io::Write`] that the caller brings; absent on purpose are files,
-//! sockets and object stores (the room `backup`), and the rows' own meaning (the room `shardkv`).
+//! The crate works on the caller's [`std::io::Read`] and [`std::io::Write`]. `flotilla-objstore` transfers the files,
+//! and `flotilla-shardkv` interprets the rows.
 
 mod block;
 mod error;

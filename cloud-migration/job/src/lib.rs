@@ -1,32 +1,37 @@
-//! The cloud migration: the job that carries a whole cluster to object storage, and back. Pure.
+//! The state machine of a cloud migration: the job that dumps a whole cluster to object storage. It is pure.
 //!
-//! The job is one replicated [`Record`] in the controller's group, with a row for each [`File`] of the dump and each
-//! [`Part`] that was sent. Whoever works for it reads the record, does what it calls for, and says so by a
-//! [`Command`]: a compare-and-set that [`apply()`] judges. So nothing is lost with a process.
+//! A job is one [`Record`], replicated by the shard controller, plus an entry for each [`File`] of the dump and each
+//! uploaded [`Part`]. The nodes that work on a job read the record, do the next step and report it in a [`Command`].
+//! [`apply()`] treats every command as a compare-and-set, so any process can crash without losing the job.
 //!
 //! ```text
-//!   init --> setup --> dump --> upload --> done            Pin    every move ended; nothing makes a new configuration
-//!     \________\________\_________\-----> error            Frozen, Proven   of every group: the cut is one moment
-//!     \________\________\_________\-----> cancelled        Assign, FilesPlanned, FileDumped, ..., FileDone
+//!   init --> setup --> dump --> upload --> done
+//!     \________\________\_________\-----> error
+//!     \________\________\_________\-----> cancelled
 //! ```
 //!
-//! * At most one migration is not over. States only go forward, progress never falls, and nothing leaves a terminal state: an
-//!   error never overwrites a cancellation, and a retry is a new record.
-//! * An owner's command carries the epoch of its claim, a node's the number of its assignment; older ones are refused.
-//! * Ending badly queues the compensations in the same command. They are ticked off one by one, by whoever did them.
-//! * Freezes and pauses are held by migration id: none thaws or resumes what another holds.
-//! * Time is what commands were stamped with.
+//! # Invariants
 //!
-//! Code map: [`record`], [`file`](mod@file), [`options`]: what is kept. [`command`]: what changes it; `apply` has a file for
-//! each family. [`restoring`]: the way back. [`book`]: where it is kept. [`work`]: what a record calls for. [`view`]: what people are shown.
+//! * At most one job is active. States only advance, progress never decreases, and a terminal state never changes:
+//!   an error cannot overwrite a cancellation, and a retry is a new record.
+//! * A command from the job's owner carries the epoch of its claim, and one from a worker node carries the number of
+//!   its assignment. Commands with an older number are refused.
+//! * The command that fails or cancels a job also queues its compensations (the cleanup steps). Each is removed from
+//!   the queue when a node reports it done.
+//! * Freezes and configuration pauses belong to a job id, so one job cannot release another's.
+//! * The crate does no I/O, reads no clock and holds no credentials. Time arrives in commands, and a lease ends only
+//!   by a command.
 //!
-//! Absent, on purpose: I/O, clocks, leases that run out by themselves (expiry is a command), credentials.
+//! # Modules
+//!
+//! [`store`] is the storage interface, [`work`] derives the owner's next steps from a record, and [`progress`]
+//! computes the percentage. The message types are re-exported from `flotilla-cloud-migration-api`.
 
 mod apply;
-pub mod book;
 pub mod progress;
+pub mod store;
 pub mod work;
 
 pub use apply::{Done, apply};
-pub use book::{Book, Cluster};
 pub use flotilla_cloud_migration_api::*;
+pub use store::{Cluster, JobStore};

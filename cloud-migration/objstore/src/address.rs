@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 
 /// The path of a migration store's resource.
 pub const STORE_PATH: &str = "/api/v2/migration";
@@ -27,15 +27,15 @@ pub enum Address {
     },
 }
 
-fn wrong(what: impl Into<String>) -> BackupError {
-    BackupError::Invalid(what.into())
+fn wrong(what: impl Into<String>) -> ObjstoreError {
+    ObjstoreError::Invalid(what.into())
 }
 
 impl FromStr for Address {
-    type Err = BackupError;
+    type Err = ObjstoreError;
 
     // What is refused may hold a secret, so it is never repeated.
-    fn from_str(text: &str) -> Result<Self, BackupError> {
+    fn from_str(text: &str) -> Result<Self, ObjstoreError> {
         if text.len() > 1024 {
             return Err(wrong(format!("the URL has {} bytes, the limit is 1024", text.len())));
         }
@@ -54,7 +54,7 @@ impl FromStr for Address {
     }
 }
 
-fn bucket(rest: &str) -> Result<Address, BackupError> {
+fn bucket(rest: &str) -> Result<Address, ObjstoreError> {
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let prefix = prefix.trim_matches('/');
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
@@ -69,7 +69,7 @@ fn bucket(rest: &str) -> Result<Address, BackupError> {
     Ok(Address::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() })
 }
 
-fn store(text: &str) -> Result<Address, BackupError> {
+fn store(text: &str) -> Result<Address, ObjstoreError> {
     let url = reqwest::Url::parse(text).map_err(|error| wrong(format!("the URL does not parse: {error}")))?;
     // The parser would take the first part of the path for the host that is missing.
     let has_no_host = text.split_once("://").is_none_or(|(_, rest)| rest.starts_with('/'));
@@ -88,7 +88,7 @@ fn store(text: &str) -> Result<Address, BackupError> {
 }
 
 /// An id becomes part of paths and keys.
-pub fn check_id(id: &str) -> Result<(), BackupError> {
+pub fn check_id(id: &str) -> Result<(), ObjstoreError> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     if id.is_empty() || id.len() > 64 || !id.bytes().all(allowed) {
         return Err(wrong("the migration's id must have 1 to 64 letters, digits, hyphens or underscores"));

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 
 /// The token that a migration store asks for, if it asks for one.
 pub const STORE_TOKEN: &str = "FLOTILLA_STORE_TOKEN";
@@ -31,13 +31,13 @@ impl fmt::Debug for Credentials {
     }
 }
 
-fn wrong(what: impl Into<String>) -> BackupError {
-    BackupError::Credentials(what.into())
+fn wrong(what: impl Into<String>) -> ObjstoreError {
+    ObjstoreError::Credentials(what.into())
 }
 
 impl Credentials {
     /// From the file, if one is named, else from the environment.
-    pub fn load(file: Option<&Path>) -> Result<Self, BackupError> {
+    pub fn load(file: Option<&Path>) -> Result<Self, ObjstoreError> {
         file.map_or_else(|| Ok(Self::from_env()), Self::from_file)
     }
 
@@ -53,7 +53,7 @@ impl Credentials {
 
     /// From lines of `name = value`, names as in the environment, in either case; `[section]`, `#` and empty lines are
     /// passed over, so a file of the AWS command line with one section does as well.
-    pub fn from_file(path: &Path) -> Result<Self, BackupError> {
+    pub fn from_file(path: &Path) -> Result<Self, ObjstoreError> {
         let failed = |error: std::io::Error| wrong(format!("cannot read {}: {error}", path.display()));
         let metadata = std::fs::metadata(path).map_err(failed)?;
         let mode = metadata.permissions().mode() & 0o777;
@@ -103,7 +103,7 @@ impl Credentials {
     }
 
     /// What signs requests to a bucket.
-    pub fn signer(&self, bucket: &str) -> Result<AmazonS3, BackupError> {
+    pub fn signer(&self, bucket: &str) -> Result<AmazonS3, ObjstoreError> {
         self.check()?;
         crate::http::choose_cryptography();
         let mut builder = AmazonS3Builder::new().with_region("us-east-1");
@@ -123,7 +123,7 @@ impl Credentials {
         })
     }
 
-    fn check(&self) -> Result<(), BackupError> {
+    fn check(&self) -> Result<(), ObjstoreError> {
         let endpoint = self.get("AWS_ENDPOINT_URL_S3").or_else(|| self.get("AWS_ENDPOINT_URL"));
         if let Some(endpoint) = endpoint.or_else(|| self.get("AWS_ENDPOINT")) {
             let url = reqwest::Url::parse(endpoint)

@@ -8,17 +8,17 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 use crate::target::Target;
 
-/// Pieces that wait for the reader, so that neither side waits for the other. Where they come fast each has up to 400 KiB.
-const PIECES: usize = 2;
+/// Chunks that wait for the reader, so that neither side waits for the other. Where they come fast each has up to 400 KiB.
+const CHUNKS: usize = 2;
 /// Blocks that wait for whoever takes them: about one megabyte each, and one more is being read meanwhile.
 const BLOCKS: usize = 1;
 
 /// What comes out of a file, in order.
 #[derive(Debug)]
-pub enum Piece {
+pub enum Chunk {
     /// What the file says of itself; always first.
     Header(Box<FileHeader>),
     /// The next rows.
@@ -30,15 +30,15 @@ pub enum Piece {
 /// A file on its way in. Dropping it stops the download.
 #[derive(Debug)]
 pub struct Incoming {
-    pieces: mpsc::Receiver<Result<Piece, BackupError>>,
+    chunks: mpsc::Receiver<Result<Chunk, ObjstoreError>>,
     // Ends the task that fetches.
     _stop: tokio_util::sync::DropGuard,
 }
 
 impl Incoming {
-    /// The next piece; none: all has come, and the last one was [`Piece::End`]. After an error nothing more comes.
-    pub async fn next(&mut self) -> Result<Option<Piece>, BackupError> {
-        self.pieces.recv().await.transpose()
+    /// The next chunk; none: all has come, and the last one was [`Chunk::End`]. After an error nothing more comes.
+    pub async fn next(&mut self) -> Result<Option<Chunk>, ObjstoreError> {
+        self.chunks.recv().await.transpose()
     }
 }
 
@@ -49,62 +49,63 @@ impl Target {
     /// A download that breaks off is taken up again where it was.
     pub fn read_file(&self, file: &ManifestFile) -> Incoming {
         let stop = CancellationToken::new();
-        let (bytes_to, bytes_from) = mpsc::channel(PIECES);
-        let (pieces_to, pieces) = mpsc::channel(BLOCKS);
+        let (bytes_to, bytes_from) = mpsc::channel(CHUNKS);
+        let (chunks_to, chunks) = mpsc::channel(BLOCKS);
         let fetch = fetch(self.clone(), file.clone(), bytes_to);
         tokio::spawn(stop.clone().run_until_cancelled_owned(fetch));
         let file = file.clone();
         if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
-            let whole = decode_at_once(bytes_from, file, pieces_to);
+            let whole = decode_at_once(bytes_from, file, chunks_to);
             tokio::spawn(stop.clone().run_until_cancelled_owned(whole));
         } else {
             // Not one of the runtime's threads: those take turns at everything, and each would keep memory for everything.
-            let (failure_to, key) = (pieces_to.clone(), file.key.clone());
+            let (failure_to, key) = (chunks_to.clone(), file.key.clone());
             let started = std::thread::Builder::new().name("flotilla-dump".to_owned()).spawn(move || {
-                let bytes = Bytewise { pieces: bytes_from, left: Bytes::new() };
-                let mut emit = |piece| pieces_to.blocking_send(Ok(piece)).map_err(|_| BackupError::Cancelled);
+                let bytes = Bytewise { chunks: bytes_from, left: Bytes::new() };
+                let mut emit =
+                    |chunk| chunks_to.blocking_send(Ok(chunk)).map_err(|_| ObjstoreError::Cancelled);
                 if let Err(error) = decode(bytes, &file, &mut emit) {
                     // Nobody listens any more: fine.
-                    let _ = pieces_to.blocking_send(Err(error));
+                    let _ = chunks_to.blocking_send(Err(error));
                 }
             });
             if let Err(source) = started {
-                let _ = failure_to.try_send(Err(BackupError::Local { path: key.into(), source }));
+                let _ = failure_to.try_send(Err(ObjstoreError::Local { path: key.into(), source }));
             }
         }
-        Incoming { pieces, _stop: stop.drop_guard() }
+        Incoming { chunks, _stop: stop.drop_guard() }
     }
 }
 
 /// On a runtime of one thread (a simulation): another thread would make the order of events a matter of chance. The whole
 /// file is in memory then.
 async fn decode_at_once(
-    mut bytes: mpsc::Receiver<Result<Bytes, BackupError>>,
+    mut bytes: mpsc::Receiver<Result<Bytes, ObjstoreError>>,
     file: ManifestFile,
-    to: mpsc::Sender<Result<Piece, BackupError>>,
+    to: mpsc::Sender<Result<Chunk, ObjstoreError>>,
 ) {
     let mut all = Gathered::default();
-    while let Some(piece) = bytes.recv().await {
-        match piece {
+    while let Some(chunk) = bytes.recv().await {
+        match chunk {
             Ok(bytes) => all.bytes.extend_from_slice(&bytes),
             Err(error) => all.error = Some(error),
         }
     }
-    let mut pieces = Vec::new();
-    let decoded = decode(all, &file, &mut |piece| {
-        pieces.push(Ok(piece));
+    let mut chunks = Vec::new();
+    let decoded = decode(all, &file, &mut |chunk| {
+        chunks.push(Ok(chunk));
         Ok(())
     });
-    pieces.extend(decoded.err().map(Err));
-    for piece in pieces {
-        if to.send(piece).await.is_err() {
+    chunks.extend(decoded.err().map(Err));
+    for chunk in chunks {
+        if to.send(chunk).await.is_err() {
             return;
         }
     }
 }
 
 /// Sends an object's bytes on, from wherever the last try broke off.
-async fn fetch(target: Target, file: ManifestFile, to: mpsc::Sender<Result<Bytes, BackupError>>) {
+async fn fetch(target: Target, file: ManifestFile, to: mpsc::Sender<Result<Bytes, ObjstoreError>>) {
     let retries = target.retries();
     let (mut at, mut tries) = (0, 0);
     loop {
@@ -128,8 +129,8 @@ async fn fetch_from(
     target: &Target,
     file: &ManifestFile,
     at: &mut u64,
-    to: &mpsc::Sender<Result<Bytes, BackupError>>,
-) -> Result<(), BackupError> {
+    to: &mpsc::Sender<Result<Bytes, ObjstoreError>>,
+) -> Result<(), ObjstoreError> {
     if *at >= file.length && *at > 0 {
         return Ok(());
     }
@@ -144,7 +145,7 @@ async fn fetch_from(
     }
     if *at < file.length {
         let what = format!("{} of {} bytes came", at, file.length);
-        return Err(BackupError::Mismatch { key: file.key.clone(), what });
+        return Err(ObjstoreError::Mismatch { key: file.key.clone(), what });
     }
     Ok(())
 }
@@ -152,53 +153,53 @@ async fn fetch_from(
 fn decode(
     bytes: impl Read,
     file: &ManifestFile,
-    emit: &mut impl FnMut(Piece) -> Result<(), BackupError>,
-) -> Result<(), BackupError> {
+    emit: &mut impl FnMut(Chunk) -> Result<(), ObjstoreError>,
+) -> Result<(), ObjstoreError> {
     let mut reader = DumpReader::new(bytes, &file.key).map_err(cause)?;
     check_header(file, reader.header())?;
-    emit(Piece::Header(Box::new(reader.header().clone())))?;
+    emit(Chunk::Header(Box::new(reader.header().clone())))?;
     while let Some(block) = reader.next_block().map_err(cause)? {
-        emit(Piece::Rows(block))?;
+        emit(Chunk::Rows(block))?;
     }
-    let summary = reader.summary().cloned().ok_or(BackupError::Cancelled)?;
+    let summary = reader.summary().cloned().ok_or(ObjstoreError::Cancelled)?;
     check_summary(file, &summary)?;
-    emit(Piece::End(summary))
+    emit(Chunk::End(summary))
 }
 
 /// What stopped the bytes is told rather than that they stopped.
-fn cause(error: DumpError) -> BackupError {
+fn cause(error: DumpError) -> ObjstoreError {
     match error {
         DumpError::Io { source, file } => match source.downcast::<Stopped>() {
             Ok(Stopped(error)) => *error,
-            Err(source) => BackupError::Dump(DumpError::Io { file, source }),
+            Err(source) => ObjstoreError::Dump(DumpError::Io { file, source }),
         },
-        other => BackupError::Dump(other),
+        other => ObjstoreError::Dump(other),
     }
 }
 
-fn check_header(file: &ManifestFile, header: &FileHeader) -> Result<(), BackupError> {
+fn check_header(file: &ManifestFile, header: &FileHeader) -> Result<(), ObjstoreError> {
     let same = (header.gid, header.shard) == (file.gid, file.shard)
         && header.start == file.start
         && header.end == file.end;
     mismatch(file, same, "its header names another group, shard or range than the manifest")
 }
 
-fn check_summary(file: &ManifestFile, summary: &FileSummary) -> Result<(), BackupError> {
+fn check_summary(file: &ManifestFile, summary: &FileSummary) -> Result<(), ObjstoreError> {
     let same = summary.blake3 == file.blake3 && summary.length == file.length;
     mismatch(file, same, "its length or digest is not the manifest's")?;
     mismatch(file, summary.sums == file.sums, "its rows are not those that the manifest counts")
 }
 
-fn mismatch(file: &ManifestFile, same: bool, what: &str) -> Result<(), BackupError> {
+fn mismatch(file: &ManifestFile, same: bool, what: &str) -> Result<(), ObjstoreError> {
     if same {
         return Ok(());
     }
-    Err(BackupError::Replaced { key: file.key.clone(), what: what.to_owned() })
+    Err(ObjstoreError::Replaced { key: file.key.clone(), what: what.to_owned() })
 }
 
 /// An error that travels through [`Read`].
 #[derive(Debug)]
-struct Stopped(Box<BackupError>);
+struct Stopped(Box<ObjstoreError>);
 
 impl std::fmt::Display for Stopped {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -208,16 +209,16 @@ impl std::fmt::Display for Stopped {
 
 impl std::error::Error for Stopped {}
 
-/// Pieces as one stream of bytes.
+/// Chunks as one stream of bytes.
 struct Bytewise {
-    pieces: mpsc::Receiver<Result<Bytes, BackupError>>,
+    chunks: mpsc::Receiver<Result<Bytes, ObjstoreError>>,
     left: Bytes,
 }
 
 impl Read for Bytewise {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.left.is_empty() {
-            match self.pieces.blocking_recv() {
+            match self.chunks.blocking_recv() {
                 None => return Ok(0),
                 Some(Ok(bytes)) => self.left = bytes,
                 Some(Err(error)) => return Err(io::Error::other(Stopped(Box::new(error)))),
@@ -233,7 +234,7 @@ impl Read for Bytewise {
 #[derive(Default)]
 struct Gathered {
     bytes: BytesMut,
-    error: Option<BackupError>,
+    error: Option<ObjstoreError>,
 }
 
 impl Read for Gathered {

@@ -8,11 +8,11 @@ use std::path::PathBuf;
 
 use flotilla_dump::{DumpError, ManifestError};
 
-use crate::class::Class;
+use crate::retry::FailureClass;
 
 /// Why something did not reach the target, or did not come back.
 #[derive(thiserror::Error, Debug)]
-pub enum BackupError {
+pub enum ObjstoreError {
     /// The target's address makes no sense.
     #[error("target: {0}")]
     Invalid(String),
@@ -77,7 +77,7 @@ pub enum BackupError {
         /// What it said.
         said: String,
         /// The kind of refusal.
-        class: Class,
+        class: FailureClass,
     },
     /// What the store holds is not what was sent.
     #[error("{key}: {what}")]
@@ -135,7 +135,7 @@ pub enum BackupError {
     Cancelled,
 }
 
-impl BackupError {
+impl ObjstoreError {
     /// A word for programs; never changes its meaning.
     pub fn code(&self) -> &'static str {
         match self {
@@ -174,7 +174,7 @@ impl BackupError {
 
     /// Whether the same may succeed later without anybody changing anything.
     pub fn is_retryable(&self) -> bool {
-        use BackupError as E;
+        use ObjstoreError as E;
         match self {
             E::Unreachable { .. } | E::Busy { .. } | E::Mismatch { .. } | E::Unrecorded(_) => true,
             E::Local { .. } | E::LocalDamaged { .. } | E::Cancelled => true,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use flotilla_dump::MANIFEST_NAME;
 
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 use crate::target::Target;
 use crate::xml::{ListedObject, ListedUpload};
 
@@ -24,7 +24,7 @@ impl Target {
     /// Finds objects in migrations' folders that the manifest does not name (without a manifest: all of them), and all
     /// unfinished uploads. Folders in `active` (as `m7-a1`) are left alone: a migration that is under way has no manifest yet.
     /// What does not lie in a migration's folder is not ours and never listed.
-    pub async fn orphans(&self, active: &BTreeSet<String>) -> Result<Orphans, BackupError> {
+    pub async fn orphans(&self, active: &BTreeSet<String>) -> Result<Orphans, ObjstoreError> {
         let named = self.named().await?;
         let is_ours = |key: &str| folder(key).is_some_and(|folder| !active.contains(folder));
         let mut objects = self.objects("").await?;
@@ -43,7 +43,7 @@ impl Target {
     }
 
     /// What a whole dump consists of.
-    async fn named(&self) -> Result<BTreeSet<String>, BackupError> {
+    async fn named(&self) -> Result<BTreeSet<String>, ObjstoreError> {
         if !self.has_manifest().await? {
             return Ok(BTreeSet::new());
         }
@@ -56,7 +56,7 @@ impl Target {
     }
 
     /// Removes what was found.
-    pub async fn sweep(&self, orphans: &Orphans) -> Result<(), BackupError> {
+    pub async fn sweep(&self, orphans: &Orphans) -> Result<(), ObjstoreError> {
         for upload in &orphans.uploads {
             self.abort_upload(&upload.key, &upload.upload_id).await?;
         }

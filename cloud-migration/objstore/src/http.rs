@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
-use crate::class::Failure;
+use crate::retry::Failure;
 use crate::xml::read_error;
 
 /// How long to wait for a connection.
@@ -240,7 +240,7 @@ async fn whole(request: Request) -> std::io::Result<http::Request<Bytes>> {
     let bytes = match body {
         Body::Empty => Bytes::new(),
         Body::Bytes(bytes) => bytes,
-        Body::Stream(pieces, ..) => pieces.try_collect::<BytesMut>().await?.freeze(),
+        Body::Stream(chunks, ..) => chunks.try_collect::<BytesMut>().await?.freeze(),
     };
     let mut whole = http::Request::new(bytes);
     *whole.method_mut() = method;
@@ -278,9 +278,9 @@ fn judge(
 async fn read(response: reqwest::Response, beat: &Beat, most: u64) -> Result<Bytes, Failure> {
     let reading = async {
         let mut out = BytesMut::new();
-        let mut pieces = response.bytes_stream();
-        while let Some(piece) = pieces.next().await {
-            out.extend_from_slice(&piece.map_err(failed)?);
+        let mut chunks = response.bytes_stream();
+        while let Some(chunk) = chunks.next().await {
+            out.extend_from_slice(&chunk.map_err(failed)?);
             beat.touch();
             if out.len() as u64 > most {
                 return Err(Failure::unanswered(format!("the answer is longer than {most} bytes")));

@@ -1,49 +1,53 @@
-//! The way of a dump to object storage and back.
+//! The object-store client of cloud migration: it uploads, verifies and downloads dumps.
 //!
 //! ```text
-//!   local .kvd file --> Uploader --> Target --> S3            files, parts, retries, resume
+//!   local .kvd file --> Uploader --> Target --> S3
 //!                                      |
-//!                                      `------> migration store --> S3      where others have the keys
-//!   Target --> verify, download, gc
-//!   PlainClient                                                what the uploader is measured against
+//!                                      `------> migration store --> S3
 //! ```
 //!
-//! * A request to a store is a presigned URL and one exchange: for a bucket it is signed here, for a migration store asked
-//!   for. So retries and checks are written once (`class` is the table).
-//! * Nothing is taken for sent before its ETag was compared with the MD5 of what was to be sent.
-//! * Keys, tokens and presigned URLs never leave this room: not in errors, not in logs, not in what `Debug` shows.
-//! * Memory does not grow with the data: bodies are read and written in pieces.
+//! A [`Target`] is either an S3 bucket, for which this crate signs URLs, or a [`MigrationStore`], a service that
+//! holds the credentials and hands out presigned URLs. Either way a request is one HTTP exchange with a presigned
+//! URL, so retries ([`FailureClass`], [`Retries`]) and integrity checks are implemented once. [`Uploader`] sends
+//! files, in parts if they are large, and resumes interrupted uploads. [`PlainClient`] is the baseline that
+//! benchmarks compare it with.
 //!
-//! Absent on purpose: what a dump's files hold (`cloud_migration::dump`), when they are sent and by whom (the node), and any
-//! record of it; whoever calls keeps that, told by [`UploadEvents`].
+//! # Invariants
+//!
+//! * An upload counts as done only after its ETag has been compared with the MD5 of the local data.
+//! * Credentials, tokens and presigned URLs never appear in errors, logs or `Debug` output.
+//! * Bodies are streamed in chunks, so memory use does not grow with the size of the data.
+//!
+//! The file format is in `flotilla-dump`. The node decides when files are uploaded and records the progress that
+//! [`UploadEvents`] reports.
 
 mod address;
-mod class;
+mod cpu_limit;
 mod credentials;
 mod download;
 mod error;
 mod gc;
 mod http;
 mod plain;
+mod retry;
 mod server;
 mod target;
-mod turns;
 mod upload;
 mod verify;
 mod wire;
 mod xml;
 
 pub use address::{Address, STORE_PATH};
-pub use class::{Class, Retries};
+pub use cpu_limit::with_cpu_permit;
 pub use credentials::{Credentials, INSTANCE_PROFILE, STORE_TOKEN};
-pub use download::{Incoming, Piece};
-pub use error::BackupError;
+pub use download::{Chunk, Incoming};
+pub use error::ObjstoreError;
 pub use gc::Orphans;
 pub use http::Exchange;
 pub use plain::PlainClient;
+pub use retry::{FailureClass, Retries};
 pub use server::{MigrationStore, ServerOptions};
-pub use target::{Download, Location, Patience, Registered, Stat, Target};
-pub use turns::in_turn;
+pub use target::{Download, Location, Registered, RequestOptions, Stat, Target};
 pub use upload::{
     Limits, LocalFile, LocalFiles, NoEvents, PART_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX, Resume, Started,
     SystemFiles, UploadEvents, UploadJob, Uploaded, Uploader, part_bytes,
@@ -52,3 +56,8 @@ pub use verify::{Quiet, Verified, VerifyEvents};
 #[doc(hidden)]
 pub use xml::fuzz as fuzz_xml;
 pub use xml::{ListedObject, ListedPart, ListedUpload};
+#[doc(hidden)]
+pub use {
+    Chunk as Piece, FailureClass as Class, ObjstoreError as BackupError, RequestOptions as Patience,
+    with_cpu_permit as in_turn,
+};

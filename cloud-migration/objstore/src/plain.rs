@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::address::Address;
 use crate::credentials::Credentials;
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 use crate::target::Location;
 use crate::upload::Limits;
 
@@ -30,10 +30,10 @@ pub struct PlainClient {
 
 impl PlainClient {
     /// A client of the location's bucket. Bodies are not signed: that only costs time.
-    pub fn open(location: &Location) -> Result<Self, BackupError> {
+    pub fn open(location: &Location) -> Result<Self, ObjstoreError> {
         let Address::S3 { bucket, prefix } = location.url.parse()? else {
             let what = "a plain client sends to a bucket: name s3://bucket/prefix".to_owned();
-            return Err(BackupError::Invalid(what));
+            return Err(ObjstoreError::Invalid(what));
         };
         let credentials = Credentials::load(location.credentials_file.as_deref())?;
         let store = credentials.with("AWS_UNSIGNED_PAYLOAD", "true").signer(&bucket)?;
@@ -47,7 +47,7 @@ impl PlainClient {
         folder: &str,
         lengths: &[u64],
         limits: &Limits,
-    ) -> Result<Duration, BackupError> {
+    ) -> Result<Duration, ObjstoreError> {
         let gate = Arc::new(Semaphore::new(limits.parallel_parts.max(1)));
         let mut chunk = vec![0; CHUNK_BYTES];
         rand::rng().fill_bytes(&mut chunk);
@@ -72,11 +72,11 @@ impl PlainClient {
         }
         while let Some(sent) = sends.join_next().await {
             // The library's words may hold a signed URL or a setting.
-            let failed = || BackupError::Busy {
+            let failed = || ObjstoreError::Busy {
                 doing: "sending as a plain client".to_owned(),
                 said: "the store did not take it".to_owned(),
             };
-            sent.map_err(|_| BackupError::Cancelled)?.map_err(|_| failed())?;
+            sent.map_err(|_| ObjstoreError::Cancelled)?.map_err(|_| failed())?;
         }
         Ok(began.elapsed())
     }

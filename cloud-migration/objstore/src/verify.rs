@@ -3,8 +3,8 @@
 use flotilla_dump::{Manifest, ManifestFile, Sums};
 use futures::StreamExt;
 
-use crate::download::Piece;
-use crate::error::BackupError;
+use crate::download::Chunk;
+use crate::error::ObjstoreError;
 use crate::target::Target;
 
 /// Files that are looked at a time: answers about many, data of few.
@@ -20,7 +20,7 @@ pub trait VerifyEvents: Sync {
     fn right(&self, _file: &ManifestFile) {}
 
     /// A file is not.
-    fn wrong(&self, _file: &ManifestFile, _error: &BackupError) {}
+    fn wrong(&self, _file: &ManifestFile, _error: &ObjstoreError) {}
 }
 
 /// Nobody listens.
@@ -35,7 +35,7 @@ pub struct Verified {
     /// The manifest.
     pub manifest: Manifest,
     /// The files that are wrong, and why. None: the dump is whole.
-    pub wrong: Vec<(String, BackupError)>,
+    pub wrong: Vec<(String, ObjstoreError)>,
     /// The sums over all rows that were read; none: only lengths and ETags were compared.
     pub sums: Option<Sums>,
 }
@@ -44,7 +44,7 @@ impl Target {
     /// Compares each file's length and ETag with the manifest; `deep`: reads every byte, and compares digests, counts and the
     /// checksum over all rows. All files are looked at, so that one look names all that are damaged; an error means that looking
     /// itself failed.
-    pub async fn verify(&self, deep: bool, events: &dyn VerifyEvents) -> Result<Verified, BackupError> {
+    pub async fn verify(&self, deep: bool, events: &dyn VerifyEvents) -> Result<Verified, ObjstoreError> {
         let manifest = self.manifest().await?;
         let (mut wrong, mut sums) = (Vec::new(), Sums::default());
         // Each look owns its file: a future that borrows it here could not change threads.
@@ -72,7 +72,7 @@ impl Target {
             let what = "the checksum over all rows is not the manifest's".to_owned();
             wrong.push((
                 "MANIFEST.json".to_owned(),
-                BackupError::Replaced { key: "MANIFEST.json".to_owned(), what },
+                ObjstoreError::Replaced { key: "MANIFEST.json".to_owned(), what },
             ));
         }
         Ok(Verified { manifest, wrong, sums: deep.then_some(sums) })
@@ -80,16 +80,16 @@ impl Target {
 
     /// Whether every file of the manifest is there with its length: what can be told without reading any, also of a copy that was
     /// made by other tools.
-    pub async fn look(&self, manifest: &Manifest) -> Result<(), BackupError> {
+    pub async fn look(&self, manifest: &Manifest) -> Result<(), ObjstoreError> {
         self.look_at(manifest, false).await
     }
 
     /// The same of files that were sent here: they must have their ETags, too.
-    pub async fn look_at_sent(&self, manifest: &Manifest) -> Result<(), BackupError> {
+    pub async fn look_at_sent(&self, manifest: &Manifest) -> Result<(), ObjstoreError> {
         self.look_at(manifest, true).await
     }
 
-    async fn look_at(&self, manifest: &Manifest, with_etags: bool) -> Result<(), BackupError> {
+    async fn look_at(&self, manifest: &Manifest, with_etags: bool) -> Result<(), ObjstoreError> {
         let looks: Vec<_> = manifest
             .files
             .iter()
@@ -103,9 +103,9 @@ impl Target {
         Ok(())
     }
 
-    async fn stat(&self, file: &ManifestFile, with_etag: bool) -> Result<(), BackupError> {
+    async fn stat(&self, file: &ManifestFile, with_etag: bool) -> Result<(), ObjstoreError> {
         let stat = self.head(&file.key).await?;
-        let stat = stat.ok_or_else(|| BackupError::NotFound { key: file.key.clone() })?;
+        let stat = stat.ok_or_else(|| ObjstoreError::NotFound { key: file.key.clone() })?;
         let what = if stat.length != file.length {
             format!("it has {} bytes, the manifest says {}", stat.length, file.length)
         } else if with_etag && stat.etag.trim_matches('"') != file.etag.trim_matches('"') {
@@ -113,7 +113,7 @@ impl Target {
         } else {
             return Ok(());
         };
-        Err(BackupError::Replaced { key: file.key.clone(), what })
+        Err(ObjstoreError::Replaced { key: file.key.clone(), what })
     }
 
     async fn verify_file(
@@ -121,21 +121,21 @@ impl Target {
         file: &ManifestFile,
         deep: bool,
         events: &dyn VerifyEvents,
-    ) -> Result<Sums, BackupError> {
-        let replaced = |what: String| Err(BackupError::Replaced { key: file.key.clone(), what });
+    ) -> Result<Sums, ObjstoreError> {
+        let replaced = |what: String| Err(ObjstoreError::Replaced { key: file.key.clone(), what });
         if !deep {
             self.stat(file, true).await?;
             return Ok(file.sums);
         }
         // ETags say how an object was sent; a copy in another bucket may have others. What was read is what counts.
         let mut incoming = self.read_file(file);
-        while let Some(piece) = incoming.next().await? {
-            match piece {
-                Piece::Header(_) => {}
-                Piece::Rows(block) => {
+        while let Some(chunk) = incoming.next().await? {
+            match chunk {
+                Chunk::Header(_) => {}
+                Chunk::Rows(block) => {
                     events.read(block.rows.iter().map(|row| (row.key.len() + row.value.len()) as u64).sum());
                 }
-                Piece::End(summary) => return Ok(summary.sums),
+                Chunk::End(summary) => return Ok(summary.sums),
             }
         }
         replaced("it ends before its end".to_owned())

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use common::proxy::Fault;
 use common::seaweed::Seaweed;
 use common::{BUCKET, MIB, MODES, Mode, bytes, credentials, impatient, job, open, open_with, record, send};
-use flotilla_objstore::{Limits, Location, Patience, Retries, Target, Uploader};
+use flotilla_objstore::{Limits, Location, RequestOptions, Retries, Target, Uploader};
 use tokio_util::sync::CancellationToken;
 
 fn in_parts(parallel_parts: usize) -> Limits {
@@ -72,8 +72,8 @@ async fn the_store_is_killed_and_comes_back_in_mid_upload() {
         // After a kill this store takes 13 to 25 s to take writes again; the retries must outlast that.
         let retries =
             Retries { most: 30, first: Duration::from_millis(300), longest: Duration::from_secs(3) };
-        let patience = Patience { idle: Duration::from_secs(20), retries };
-        let uploader = Uploader::new(open_with(mode, &proxy.endpoint, patience).await, in_parts(2));
+        let options = RequestOptions { idle: Duration::from_secs(20), retries };
+        let uploader = Uploader::new(open_with(mode, &proxy.endpoint, options).await, in_parts(2));
         proxy.plan(
             |seen| if seen.part().is_some() { Fault::Delay(Duration::from_millis(60)) } else { Fault::Pass },
         );
@@ -243,7 +243,7 @@ async fn a_store_gives_out_urls_that_expire_and_only_to_whom_it_may() {
     let limits = Limits { bytes_per_second: 8 << 20, ..in_parts(1) };
     let heard = record();
     send(&Uploader::new(target, limits), &job(dir.path(), "m1-a1/f.kvd", &bytes(25 * MIB)), &heard).await;
-    assert!(heard.retries.lock().contains(&flotilla_objstore::Class::Denied), "no URL expired");
+    assert!(heard.retries.lock().contains(&flotilla_objstore::FailureClass::Denied), "no URL expired");
     let other = Location { external_id: Some("0".repeat(32)), ..location };
     let error = with("open sesame", &other).has_manifest().await.unwrap_or(false);
     assert!(!error);

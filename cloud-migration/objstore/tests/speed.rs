@@ -1,4 +1,4 @@
-//! How fast it is. Not judged by itself: `cargo test --release -p flotilla-backup --test speed -- --ignored --nocapture
+//! How fast it is. Not judged by itself: `cargo test --release -p flotilla-objstore speed -- --ignored --nocapture
 //! --test-threads 1` prints figures, of this machine under whatever else it does.
 
 #![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
@@ -12,7 +12,7 @@ use common::{BUCKET, MIB, bucket, bytes, record};
 use flotilla_dump::{
     Codec, Digest, DumpReader, DumpWriter, FORMAT, FileHeader, Position, RowKind, RowRef, ShardFacts,
 };
-use flotilla_objstore::{Limits, Patience, Target, UploadJob, Uploader};
+use flotilla_objstore::{Limits, RequestOptions, Target, UploadJob, Uploader};
 use tokio_util::sync::CancellationToken;
 
 const RAW_BYTES: u64 = 512 << 20;
@@ -145,7 +145,7 @@ async fn upload_against_a_plain_client() {
             UploadJob { key: format!("ours-{index}"), path, length, blake3, resume: None }
         })
         .collect();
-    let target = bucket(&server.endpoint(), "speed", Patience::default());
+    let target = bucket(&server.endpoint(), "speed", RequestOptions::default());
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
     let before = memory_peak_mib();
     for _ in 0..3 {

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use common::proxy::Fault;
 use common::{MODES, Mode, Record, bytes, impatient, job, limits, open, open_with, record, send};
-use flotilla_objstore::{Class, Limits, Patience, Uploader};
+use flotilla_objstore::{FailureClass, Limits, RequestOptions, Uploader};
 use tokio_util::sync::CancellationToken;
 
 const PART: usize = 100_000;
 
 #[tokio::test]
-async fn a_small_file_goes_in_one_piece_and_only_once() {
+async fn a_small_file_goes_in_one_request_and_only_once() {
     for mode in MODES {
         let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
         let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
@@ -83,17 +83,17 @@ async fn more_than_a_thousand_parts_sent_and_resumed() {
 #[tokio::test]
 async fn every_fault_of_a_part_is_survived() {
     let faults = [
-        (Fault::Status(503, "SlowDown"), Class::Busy),
-        (Fault::Status(500, "InternalError"), Class::Busy),
-        (Fault::Status(429, "TooManyRequests"), Class::Busy),
-        (Fault::Reset(PART / 2), Class::Busy),
-        (Fault::LoseReply, Class::Busy),
-        (Fault::Hang, Class::Busy),
-        (Fault::WrongEtag, Class::BadBytes),
-        (Fault::FlipByte, Class::BadBytes),
-        (Fault::Status(400, "BadDigest"), Class::BadBytes),
-        (Fault::Status(412, "PreconditionFailed"), Class::BadBytes),
-        (Fault::OkError("InternalError"), Class::Busy),
+        (Fault::Status(503, "SlowDown"), FailureClass::Busy),
+        (Fault::Status(500, "InternalError"), FailureClass::Busy),
+        (Fault::Status(429, "TooManyRequests"), FailureClass::Busy),
+        (Fault::Reset(PART / 2), FailureClass::Busy),
+        (Fault::LoseReply, FailureClass::Busy),
+        (Fault::Hang, FailureClass::Busy),
+        (Fault::WrongEtag, FailureClass::BadBytes),
+        (Fault::FlipByte, FailureClass::BadBytes),
+        (Fault::Status(400, "BadDigest"), FailureClass::BadBytes),
+        (Fault::Status(412, "PreconditionFailed"), FailureClass::BadBytes),
+        (Fault::OkError("InternalError"), FailureClass::Busy),
     ];
     let all = faults.into_iter().flat_map(|fault| MODES.map(|mode| (mode, fault.clone())));
     futures::future::join_all(all.map(|(mode, (fault, class))| async move {
@@ -101,7 +101,7 @@ async fn every_fault_of_a_part_is_survived() {
         let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         // Silence must be told from a busy machine: where it is not the fault, nobody waits for it.
         let idle = Duration::from_secs(if matches!(fault, Fault::Hang) { 4 } else { 60 });
-        let target = open_with(mode, &proxy.endpoint, Patience { idle, ..impatient() }).await;
+        let target = open_with(mode, &proxy.endpoint, RequestOptions { idle, ..impatient() }).await;
         let uploader = Uploader::new(target, limits(PART as u64, 3));
         let job = job(dir.path(), "m1-a1/f.kvd", &bytes(PART * 5 + 7));
         let (hit, hurt) = (std::sync::atomic::AtomicUsize::new(0), fault.clone());
@@ -189,7 +189,7 @@ async fn a_lost_upload_is_begun_again() {
         let job = job(dir.path(), "m1-a1/f.kvd", &bytes(PART * 5 + 7));
         let record = record();
         send(&uploader, &job, &record).await;
-        assert!(record.retries.lock().contains(&Class::NoUpload), "{mode:?}");
+        assert!(record.retries.lock().contains(&FailureClass::NoUpload), "{mode:?}");
         assert!(fake.store.lock().uploads.is_empty());
     }
 }
@@ -236,8 +236,8 @@ async fn cancelling_stops_at_once_even_in_mid_part() {
             if seen.part().is_some() { Fault::Hang } else { Fault::Pass }
         })
         .await;
-        let patience = Patience { idle: Duration::from_secs(60), ..impatient() };
-        let target = open_with(mode, &proxy.endpoint, patience).await;
+        let options = RequestOptions { idle: Duration::from_secs(60), ..impatient() };
+        let target = open_with(mode, &proxy.endpoint, options).await;
         let uploader = Uploader::new(target.clone(), limits(PART as u64, 3));
         let job = job(dir.path(), "m1-a1/g1/f.kvd", &bytes(PART * 5));
         let cancel = CancellationToken::new();
@@ -350,7 +350,7 @@ async fn parts_of_a_damaged_file_never_become_an_object() {
     }
 }
 
-/// A file that goes in one piece, and is not what was dumped.
+/// A file that goes in one request, and is not what was dumped.
 fn damaged_small(dir: &std::path::Path) -> flotilla_objstore::UploadJob {
     let small = job(dir, "m1-a1/small.kvd", &bytes(PART));
     std::fs::write(&small.path, vec![0; PART]).unwrap();

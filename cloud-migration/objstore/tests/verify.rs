@@ -15,7 +15,7 @@ use flotilla_dump::{
     Codec, DumpWriter, FORMAT, FileHeader, MANIFEST_NAME, Manifest, ManifestFile, Position, RowKind, RowRef,
     ShardFacts, Sums,
 };
-use flotilla_objstore::{BackupError, Limits, Piece, Quiet, Target, UploadJob, Uploader, VerifyEvents};
+use flotilla_objstore::{Chunk, Limits, ObjstoreError, Quiet, Target, UploadJob, Uploader, VerifyEvents};
 use tokio_util::sync::CancellationToken;
 
 const SHARDS: u32 = 3;
@@ -286,11 +286,11 @@ async fn a_download_that_breaks_off_goes_on_where_it_was() {
         let mut incoming = target.read_file(&manifest.files[0]);
         let mut sums = Sums::default();
         let mut ended = false;
-        while let Some(piece) = incoming.next().await.unwrap() {
-            match piece {
-                Piece::Header(header) => assert_eq!((header.shard, header.cluster), (0, "c1".to_owned())),
-                Piece::Rows(block) => block.rows.iter().for_each(|row| sums.add_row(row.as_ref())),
-                Piece::End(_) => ended = true,
+        while let Some(chunk) = incoming.next().await.unwrap() {
+            match chunk {
+                Chunk::Header(header) => assert_eq!((header.shard, header.cluster), (0, "c1".to_owned())),
+                Chunk::Rows(block) => block.rows.iter().for_each(|row| sums.add_row(row.as_ref())),
+                Chunk::End(_) => ended = true,
             }
         }
         assert!(ended && sums == manifest.files[0].sums, "{mode:?}");
@@ -346,7 +346,7 @@ async fn orphans_are_found_and_nothing_else_is_taken() {
     assert_eq!(fake.store.lock().uploads.len(), 1, "the active migration's upload is left alone");
     rot(&fake, MANIFEST_NAME, |bytes| bytes.truncate(10));
     assert!(
-        matches!(target.orphans(&active).await, Err(BackupError::Manifest(_))),
+        matches!(target.orphans(&active).await, Err(ObjstoreError::Manifest(_))),
         "what protects cannot be read"
     );
 }

@@ -171,9 +171,9 @@ mod tests {
 
     #[test]
     fn news_are_asked_for_at_once_until_all_is_pinned() {
-        let interval = |state, planned_all| {
+        let interval = |state, pinned| {
             let mut record =
-                Record { groups: vec![Group { planned_all, ..Group::default() }], ..Record::default() };
+                Record { groups: vec![Group { pinned, ..Group::default() }], ..Record::default() };
             record.set_state(state);
             Known { records: Arc::new(BTreeMap::from([(1, record)])), ..Known::default() }.interval()
         };

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_cloud_migration::book::ClusterGroup;
+use flotilla_cloud_migration::store::ClusterGroup;
 use flotilla_cloud_migration::{
-    Book, Cluster, Command, Done, File, Part, Record, Refusal as No, Restoring, Stop, Why,
+    Cluster, Command, Done, File, JobStore, Part, Record, Refusal as No, Restoring, Stop, Why,
 };
 use flotilla_types::{EngineError, ShardConfig};
 
@@ -57,7 +57,7 @@ fn refusal(no: No, id: u64) -> Refusal {
     Refusal { migration, ..Refusal::new(code, no.message) }
 }
 
-impl Book for Draft<'_, '_, '_> {
+impl JobStore for Draft<'_, '_, '_> {
     fn records(&self) -> &BTreeMap<u64, Record> {
         &self.migrations
     }

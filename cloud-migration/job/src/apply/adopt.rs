@@ -8,11 +8,11 @@
 //! ```
 
 use crate::apply::{event, finish, save};
-use crate::book::Book;
 use crate::file::{File, Stage};
 use crate::options::FreezeUntil;
 use crate::record::{Group, Record, Totals};
 use crate::refusal::Stop;
+use crate::store::JobStore;
 
 /// Failures that say that the dump itself is not, or no longer, what it should be.
 const NOT_WHOLE: [&str; 5] = ["dump_differs", "dump_failed", "freeze_broken", "no_space", "pin_lost"];
@@ -28,10 +28,10 @@ pub(super) fn is_worth_keeping(record: &Record) -> bool {
 }
 
 /// The files of a dump, as dumped and nowhere yet.
-pub(super) fn files(book: &impl Book, old: &Record) -> Result<Vec<File>, Stop> {
+pub(super) fn files(store: &impl JobStore, old: &Record) -> Result<Vec<File>, Stop> {
     let mut files = Vec::new();
     for index in 0..old.totals().files {
-        let file = book.file(old.id, index)?.into_iter();
+        let file = store.file(old.id, index)?.into_iter();
         files.extend(file.map(|file| File { upload: None, etag: String::new(), ..file }));
     }
     Ok(files)
@@ -40,7 +40,7 @@ pub(super) fn files(book: &impl Book, old: &Record) -> Result<Vec<File>, Stop> {
 /// The new migration goes on with the old one's dump, as far as that came: it passes through setup and dump, where nothing is left
 /// to do. Objects are sent anew, under keys of its own.
 pub(super) fn take_over(
-    book: &mut impl Book,
+    store: &mut impl JobStore,
     record: &mut Record,
     old: &Record,
     files: Vec<File>,
@@ -54,21 +54,21 @@ pub(super) fn take_over(
     for mut file in files {
         file.set_stage(Stage::Dumped);
         file.key = File::key_of(&folder, file.gid, file.shard, file.piece);
-        book.put_file(record.id, file);
+        store.put_file(record.id, file);
     }
     event(record, now_ms, format!("goes on with the files of migration {}", old.id));
     // Without anything to tidy up: the files are another one's.
-    if let Some(old) = book.records().get(&old.id).cloned() {
-        save(book, Record { kept: false, ..old }, now_ms);
+    if let Some(old) = store.records().get(&old.id).cloned() {
+        save(store, Record { kept: false, ..old }, now_ms);
     }
 }
 
 /// Nobody will ask for any dump that is kept: nodes remove the files.
-pub(super) fn let_go(book: &mut impl Book, now_ms: u64) {
-    let kept: Vec<Record> = book.records().values().filter(|record| record.kept).cloned().collect();
+pub(super) fn let_go(store: &mut impl JobStore, now_ms: u64) {
+    let kept: Vec<Record> = store.records().values().filter(|record| record.kept).cloned().collect();
     for mut record in kept {
         record.kept = false;
         finish::tidy_local(&mut record);
-        save(book, record, now_ms);
+        save(store, record, now_ms);
     }
 }

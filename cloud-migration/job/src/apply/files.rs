@@ -4,13 +4,13 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::apply::{Done, check_alive, check_owner, event, find, freeze, save};
-use crate::book::Book;
 use crate::command::{Assign, Command, FileDumped, FilesPlanned, Planned};
 use crate::file::{Dumped, File, Stage};
 use crate::limits;
 use crate::record::{Group, Record, Totals};
 use crate::refusal::{Refusal, Stop, Why, ensure};
 use crate::state::State;
+use crate::store::JobStore;
 
 /// A node dumps a group from now on. Answers the assignment's number.
 pub(super) fn assign(record: &mut Record, epoch: u64, assign: &Assign, now_ms: u64) -> Result<u64, Refusal> {
@@ -53,12 +53,12 @@ pub(super) fn check_assigned(record: &Record, gid: u64, assignment: u64) -> Resu
 
 /// Files of a group are cut. Repeated, it changes nothing: `from` says where the plan stood. Without files it only says that the group is pinned.
 pub(super) fn planned(
-    book: &mut impl Book,
+    store: &mut impl JobStore,
     command: &Command,
     plan: &FilesPlanned,
     now_ms: u64,
 ) -> Result<Done, Stop> {
-    let mut record = find(book, command.id)?;
+    let mut record = find(store, command.id)?;
     check_assigned(&record, plan.gid, command.epoch)?;
     let group = record.group(plan.gid).cloned().unwrap_or_default();
     let done = Done { id: command.id, ..Done::default() };
@@ -73,13 +73,13 @@ pub(super) fn planned(
         record.plan_digest = crc32c::crc32c_append(record.plan_digest, &file.encode_to_vec());
         totals.files += 1;
         totals.bytes_planned = totals.bytes_planned.saturating_add(planned.bytes);
-        book.put_file(record.id, file);
+        store.put_file(record.id, file);
     }
     record.totals = Some(totals);
     let group = freeze::group_mut(&mut record, plan.gid)?;
     group.planned += u32::try_from(plan.files.len()).unwrap_or(u32::MAX);
     (group.pinned, group.planned_all) = (true, plan.last);
-    save(book, record, now_ms);
+    save(store, record, now_ms);
     Ok(done)
 }
 
@@ -126,13 +126,13 @@ fn cut_file(folder: &str, gid: u64, index: u32, planned: &Planned) -> File {
 
 /// A file is made. Whoever makes it again, on any replica, must get the very same.
 pub(super) fn dumped(
-    book: &mut impl Book,
+    store: &mut impl JobStore,
     command: &Command,
     made: &FileDumped,
     now_ms: u64,
 ) -> Result<Done, Stop> {
-    let mut record = find(book, command.id)?;
-    let mut file = file_of(book, &record, command.epoch, made.file)?;
+    let mut record = find(store, command.id)?;
+    let mut file = file_of(store, &record, command.epoch, made.file)?;
     if !matches!(record.state(), State::Dump | State::Upload) {
         return Err(
             Refusal::refused(format!("state: {} dumps nothing; dump and upload do", record.state())).into()
@@ -158,7 +158,7 @@ pub(super) fn dumped(
     file.dumped = Some(dumped);
     file.stage = file.stage.max(Stage::Dumped.into());
     file.made_under = u32::try_from(command.epoch).unwrap_or(0);
-    put_file(book, record, file, now_ms)
+    put_file(store, record, file, now_ms)
 }
 
 fn count_dumped(record: &mut Record, file: &File, dumped: &Dumped) -> Result<(), Refusal> {
@@ -172,29 +172,34 @@ fn count_dumped(record: &mut Record, file: &File, dumped: &Dumped) -> Result<(),
 }
 
 /// A file that the node under this assignment may speak of.
-pub(super) fn file_of(book: &impl Book, record: &Record, assignment: u64, index: u32) -> Result<File, Stop> {
+pub(super) fn file_of(
+    store: &impl JobStore,
+    record: &Record,
+    assignment: u64,
+    index: u32,
+) -> Result<File, Stop> {
     check_alive(record)?;
     let missing =
         || Refusal::new(Why::NotFound, format!("file: migration {} has no file {index}", record.id));
-    let file = book.file(record.id, index)?.ok_or_else(missing)?;
+    let file = store.file(record.id, index)?.ok_or_else(missing)?;
     check_assigned(record, file.gid, assignment)?;
     Ok(file)
 }
 
 /// Writes a file, if it changed, and its record.
 pub(super) fn put_file(
-    book: &mut impl Book,
+    store: &mut impl JobStore,
     mut record: Record,
     file: File,
     now_ms: u64,
 ) -> Result<Done, Stop> {
     let done = Done { id: record.id, ..Done::default() };
-    if book.file(record.id, file.index)?.as_ref() == Some(&file) {
+    if store.file(record.id, file.index)?.as_ref() == Some(&file) {
         return Ok(done);
     }
-    book.put_file(record.id, file);
+    store.put_file(record.id, file);
     // A watcher of the record must see that a file changed, also where no sum did.
     record.revision += 1;
-    save(book, record, now_ms);
+    save(store, record, now_ms);
     Ok(done)
 }

@@ -3,34 +3,34 @@
 use std::collections::BTreeSet;
 
 use crate::apply::{Done, check_alive, check_owner, cut, event};
-use crate::book::Book;
 use crate::command::{CompensationDone, GroupFailed};
 use crate::limits;
 use crate::record::{Compensation, Failure, Record, Undo};
 use crate::refusal::{Refusal, ensure};
 use crate::state::State;
+use crate::store::JobStore;
 
 use flotilla_types::mutants::{self, Bug};
 
 /// Calls one off; one that is over stays as it is, and counts as none.
-pub(super) fn cancel(book: &mut impl Book, mut record: Record, now_ms: u64) -> Done {
+pub(super) fn cancel(store: &mut impl JobStore, mut record: Record, now_ms: u64) -> Done {
     let id = record.id;
     if record.state().is_terminal() && !mutants::is(Bug::TerminalOverwritten) {
         return Done { id, ..Done::default() };
     }
     end(&mut record, State::Cancelled, now_ms);
-    super::save(book, record, now_ms);
+    super::save(store, record, now_ms);
     Done { id, token: 0, count: 1 }
 }
 
 /// Calls off all that are not over.
-pub(super) fn cancel_all(book: &mut impl Book, now_ms: u64) -> Done {
-    let alive = book.records().values().filter(|record| !record.state().is_terminal());
+pub(super) fn cancel_all(store: &mut impl JobStore, now_ms: u64) -> Done {
+    let alive = store.records().values().filter(|record| !record.state().is_terminal());
     let alive: Vec<Record> = alive.cloned().collect();
     let count = alive.len() as u64;
     let id = alive.last().map_or(0, |record| record.id);
     for record in alive {
-        cancel(book, record, now_ms);
+        cancel(store, record, now_ms);
     }
     Done { id, token: 0, count }
 }

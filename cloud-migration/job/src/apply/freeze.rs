@@ -1,16 +1,16 @@
 //! The freeze: pinning the configuration, what groups acknowledge and prove, and when it ends.
 
 use crate::apply::{check_owner, event};
-use crate::book::Book;
 use crate::command::Frozen;
 use crate::options::FreezeUntil;
 use crate::record::{Compensation, Freeze, Group, Record, Undo};
 use crate::refusal::{Refusal, Why, ensure};
 use crate::state::State;
+use crate::store::JobStore;
 
 /// Pins the latest configuration, if every group has settled it. Answers the freeze's id, the same when asked again.
 pub(super) fn pin(
-    book: &mut impl Book,
+    store: &mut impl JobStore,
     record: &mut Record,
     epoch: u64,
     now_ms: u64,
@@ -22,16 +22,16 @@ pub(super) fn pin(
     if record.state() != State::Setup {
         return Err(Refusal::refused(format!("state: {} pins nothing; setup does", record.state())));
     }
-    let cluster = book.cluster();
+    let cluster = store.cluster();
     if cluster.settled < cluster.config {
         let (config, settled) = (cluster.config, cluster.settled);
         return Err(Refusal::refused(format!(
             "configuration {config} is not settled by all yet, only {settled}; wait"
         )));
     }
-    let id = book.new_freeze();
+    let id = store.new_freeze();
     record.freeze = Some(Freeze { id, config: cluster.config, started_ms: now_ms, ..Freeze::default() });
-    let group = |group: crate::book::ClusterGroup| Group {
+    let group = |group: crate::store::ClusterGroup| Group {
         gid: group.gid,
         incarnation: group.incarnation,
         nodes: group.nodes,

@@ -4,18 +4,18 @@ mod adopt;
 mod files;
 mod finish;
 mod freeze;
-mod life;
+mod lifecycle;
 mod owner;
 mod restoring;
 mod steps;
 mod uploads;
 
-use crate::book::Book;
 use crate::command::{Command, Kind};
 use crate::limits;
 use crate::progress;
 use crate::record::{Event, Record};
 use crate::refusal::{Refusal, Stop, Why};
+use crate::store::JobStore;
 
 use flotilla_types::mutants::{self, Bug};
 
@@ -31,33 +31,33 @@ pub struct Done {
 }
 
 /// Judges one command and writes what it changes. `now_ms` is the stamp of the leader that proposed it.
-pub fn apply(book: &mut impl Book, command: &Command, now_ms: u64) -> Result<Done, Stop> {
+pub fn apply(store: &mut impl JobStore, command: &Command, now_ms: u64) -> Result<Done, Stop> {
     // A leader whose clock is not trusted stamps 0; time stands still then. And 0 means "not yet" in a record.
-    let latest_ms = book.records().values().map(|record| record.updated_ms).max().unwrap_or(0);
+    let latest_ms = store.records().values().map(|record| record.updated_ms).max().unwrap_or(0);
     let now_ms = now_ms.max(latest_ms).max(1);
     let unknown = || Refusal::invalid("kind: unknown command; upgrade the controller's nodes, then retry");
     match command.kind.as_ref().ok_or_else(unknown)? {
-        Kind::Create(create) => life::create(book, create, now_ms),
-        Kind::Retry(_) => life::retry(book, command.id, now_ms),
-        Kind::Forget(wish) => life::forget(book, command.id, wish.force),
-        Kind::Cancel(_) if command.id == 0 => Ok(finish::cancel_all(book, now_ms)),
-        Kind::FilesPlanned(plan) => files::planned(book, command, plan, now_ms),
-        Kind::FileDumped(file) => files::dumped(book, command, file, now_ms),
-        Kind::UploadCreated(upload) => uploads::created(book, command, upload, now_ms),
-        Kind::PartsDone(parts) => uploads::parts(book, command, parts, now_ms),
-        Kind::FileDone(file) => uploads::done(book, command, file, now_ms),
-        Kind::Restore(wish) => restoring::step(book, wish, now_ms),
-        kind => on_record(book, command, kind, now_ms),
+        Kind::Create(create) => lifecycle::create(store, create, now_ms),
+        Kind::Retry(_) => lifecycle::retry(store, command.id, now_ms),
+        Kind::Forget(wish) => lifecycle::forget(store, command.id, wish.force),
+        Kind::Cancel(_) if command.id == 0 => Ok(finish::cancel_all(store, now_ms)),
+        Kind::FilesPlanned(plan) => files::planned(store, command, plan, now_ms),
+        Kind::FileDumped(file) => files::dumped(store, command, file, now_ms),
+        Kind::UploadCreated(upload) => uploads::created(store, command, upload, now_ms),
+        Kind::PartsDone(parts) => uploads::parts(store, command, parts, now_ms),
+        Kind::FileDone(file) => uploads::done(store, command, file, now_ms),
+        Kind::Restore(wish) => restoring::step(store, wish, now_ms),
+        kind => on_record(store, command, kind, now_ms),
     }
 }
 
 /// The commands that touch nothing but the record.
-fn on_record(book: &mut impl Book, command: &Command, kind: &Kind, now_ms: u64) -> Result<Done, Stop> {
-    let mut record = find(book, command.id)?;
+fn on_record(store: &mut impl JobStore, command: &Command, kind: &Kind, now_ms: u64) -> Result<Done, Stop> {
+    let mut record = find(store, command.id)?;
     let epoch = command.epoch;
     let token = match kind {
-        Kind::Cancel(_) => return Ok(finish::cancel(book, record, now_ms)),
-        Kind::Pin(_) => freeze::pin(book, &mut record, epoch, now_ms)?,
+        Kind::Cancel(_) => return Ok(finish::cancel(store, record, now_ms)),
+        Kind::Pin(_) => freeze::pin(store, &mut record, epoch, now_ms)?,
         Kind::Claim(by) => owner::claim(&mut record, by.node, now_ms)?,
         Kind::Renew(_) => owner::renew(&mut record, epoch)?,
         Kind::Release(_) => owner::release(&mut record, epoch)?,
@@ -72,13 +72,13 @@ fn on_record(book: &mut impl Book, command: &Command, kind: &Kind, now_ms: u64) 
         Kind::Note(note) => steps::note(&mut record, epoch, &note.what, now_ms)?,
         _ => return Err(Refusal::invalid("kind: not a command on a record").into()),
     };
-    save(book, record, now_ms);
+    save(store, record, now_ms);
     Ok(Done { id: command.id, token, count: 0 })
 }
 
 /// A migration by id.
-fn find(book: &impl Book, id: u64) -> Result<Record, Refusal> {
-    let found = book.records().get(&id).cloned();
+fn find(store: &impl JobStore, id: u64) -> Result<Record, Refusal> {
+    let found = store.records().get(&id).cloned();
     found.ok_or_else(|| {
         // 0 stands for the newest one.
         let which =
@@ -88,15 +88,15 @@ fn find(book: &impl Book, id: u64) -> Result<Record, Refusal> {
 }
 
 /// Writes a record, if it changed, with what follows from the change.
-fn save(book: &mut impl Book, mut record: Record, now_ms: u64) {
-    if book.records().get(&record.id) == Some(&record) {
+fn save(store: &mut impl JobStore, mut record: Record, now_ms: u64) {
+    if store.records().get(&record.id) == Some(&record) {
         return;
     }
     freeze::settle(&mut record, now_ms);
     record.progress = record.progress.max(progress::of(&record));
     record.revision += 1;
     record.updated_ms = record.updated_ms.max(now_ms);
-    book.put_record(record);
+    store.put_record(record);
 }
 
 /// Refuses if it is over.

@@ -1,31 +1,31 @@
 //! Restores: opened, and then published or abandoned, each by one command.
 
 use crate::apply::{Done, cut};
-use crate::book::Book;
 use crate::command::{Restore, RestoreStep};
 use crate::limits;
 use crate::refusal::{Refusal, Stop, Why, ensure};
 use crate::restoring::{Outcome, Restoring};
+use crate::store::JobStore;
 
 /// One step of a restore. Answers the configuration it is at, and as count whether it is published. Repeats are
 /// answered again.
-pub(super) fn step(book: &mut impl Book, wish: &Restore, now_ms: u64) -> Result<Done, Stop> {
-    let latest = book.restoring().cloned();
+pub(super) fn step(store: &mut impl JobStore, wish: &Restore, now_ms: u64) -> Result<Done, Stop> {
+    let latest = store.restoring().cloned();
     let after = match RestoreStep::try_from(wish.step) {
-        Ok(RestoreStep::Open) => open(book, wish, latest.as_ref(), now_ms)?,
+        Ok(RestoreStep::Open) => open(store, wish, latest.as_ref(), now_ms)?,
         Ok(RestoreStep::Publish) => publish(wish, latest, now_ms)?,
-        Ok(RestoreStep::Abandon) => abandon(book, wish, latest, now_ms)?,
+        Ok(RestoreStep::Abandon) => abandon(store, wish, latest, now_ms)?,
         Err(_) => return Err(Refusal::invalid(format!("step: {} is unknown", wish.step)).into()),
     };
     let (token, count) = (after.config, u64::from(after.outcome() == Outcome::Published));
-    if book.restoring() != Some(&after) {
-        book.put_restoring(after);
+    if store.restoring() != Some(&after) {
+        store.put_restoring(after);
     }
     Ok(Done { token, count, ..Done::default() })
 }
 
 fn open(
-    book: &impl Book,
+    store: &impl JobStore,
     wish: &Restore,
     latest: Option<&Restoring>,
     now_ms: u64,
@@ -50,11 +50,11 @@ fn open(
         }
         None => {}
     }
-    if let Some(active) = book.records().values().find(|record| !record.state().is_terminal()) {
+    if let Some(active) = store.records().values().find(|record| !record.state().is_terminal()) {
         let message = format!("migration {} is not over ({}); cancel it first", active.id, active.state());
         return Err(Refusal::new(Why::Conflict(active.id), message));
     }
-    let cluster = book.cluster();
+    let cluster = store.cluster();
     if cluster.groups.is_empty() {
         return Err(Refusal::invalid("no group has joined: there is nowhere to restore to; join some first"));
     }
@@ -104,7 +104,7 @@ fn publish(wish: &Restore, latest: Option<Restoring>, now_ms: u64) -> Result<Res
 }
 
 fn abandon(
-    book: &mut impl Book,
+    store: &mut impl JobStore,
     wish: &Restore,
     latest: Option<Restoring>,
     now_ms: u64,
@@ -114,7 +114,7 @@ fn abandon(
         Outcome::Open => Ok(Restoring {
             outcome: Outcome::Abandoned.into(),
             // Rows that came in are under the old number; under a new one there are none.
-            fresh: book.new_config(),
+            fresh: store.new_config(),
             why: cut(&wish.why, limits::DETAIL_BYTES_MAX),
             ended_ms: now_ms,
             ..restoring
@@ -127,8 +127,8 @@ fn abandon(
 }
 
 /// Refuses what cannot be while a restore is open.
-pub(super) fn check_none_open(book: &impl Book) -> Result<(), Refusal> {
-    match book.restoring().filter(|restoring| restoring.is_open()) {
+pub(super) fn check_none_open(store: &impl JobStore) -> Result<(), Refusal> {
+    match store.restoring().filter(|restoring| restoring.is_open()) {
         None => Ok(()),
         Some(open) => {
             let message = format!("a restore is open, from {}: retry when it is over", open.url);

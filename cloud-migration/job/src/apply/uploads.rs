@@ -2,22 +2,22 @@
 
 use crate::apply::files::{file_of, put_file};
 use crate::apply::{Done, find, freeze, save};
-use crate::book::Book;
 use crate::command::{Command, FileDone, PartsDone, UploadCreated};
 use crate::file::{File, Stage, Upload};
 use crate::limits;
 use crate::record::{Record, Totals};
 use crate::refusal::{Refusal, Stop, Why, ensure};
 use crate::state::State;
+use crate::store::JobStore;
 
 /// A multipart upload was begun, or begun anew in place of one that the store lost. Its parts count from none.
 pub(super) fn created(
-    book: &mut impl Book,
+    store: &mut impl JobStore,
     command: &Command,
     made: &UploadCreated,
     now_ms: u64,
 ) -> Result<Done, Stop> {
-    let (mut record, mut file) = uploading(book, command, made.file)?;
+    let (mut record, mut file) = uploading(store, command, made.file)?;
     word("upload", &made.upload)?;
     let before = file.upload.clone();
     let known = before.as_ref().map_or("", |upload| &upload.id[..]);
@@ -31,23 +31,23 @@ pub(super) fn created(
     }
     let parts = part_count(length(&file), made.part_bytes)?;
     if let Some(before) = before {
-        let lost = sent_bytes(book, &record, &file, &before)?;
+        let lost = sent_bytes(store, &record, &file, &before)?;
         let totals = record.totals.get_or_insert_with(Totals::default);
         totals.bytes_uploaded = totals.bytes_uploaded.saturating_sub(lost);
-        book.remove_parts(record.id, file.index)?;
+        store.remove_parts(record.id, file.index)?;
     }
     file.upload = Some(Upload { id: made.upload.clone(), part_bytes: made.part_bytes, parts, parts_done: 0 });
-    put_file(book, record, file, now_ms)
+    put_file(store, record, file, now_ms)
 }
 
 /// Parts were sent. Each counts once.
 pub(super) fn parts(
-    book: &mut impl Book,
+    store: &mut impl JobStore,
     command: &Command,
     sent: &PartsDone,
     now_ms: u64,
 ) -> Result<Done, Stop> {
-    let (mut record, mut file) = uploading(book, command, sent.file)?;
+    let (mut record, mut file) = uploading(store, command, sent.file)?;
     let (length, stage) = (length(&file), file.stage());
     let upload = file.upload.as_mut().filter(|upload| upload.id == sent.upload);
     let other = || Refusal::new(Why::Fenced, "upload: the file has another one by now; read it again");
@@ -56,31 +56,31 @@ pub(super) fn parts(
     // A file whose object is there has been counted whole.
     let counts = stage != Stage::Done;
     for part in sent.parts.iter().filter(|_| counts) {
-        if book.part(record.id, sent.file, part.number)?.is_none() {
+        if store.part(record.id, sent.file, part.number)?.is_none() {
             upload.parts_done += 1;
             let totals = record.totals.get_or_insert_with(Totals::default);
             totals.bytes_uploaded =
                 totals.bytes_uploaded.saturating_add(upload.part_length(part.number, length));
         }
-        book.put_part(record.id, sent.file, part.clone());
+        store.put_part(record.id, sent.file, part.clone());
     }
-    put_file(book, record, file, now_ms)
+    put_file(store, record, file, now_ms)
 }
 
 /// The object is in the store, whole and with the right ETag.
 pub(super) fn done(
-    book: &mut impl Book,
+    store: &mut impl JobStore,
     command: &Command,
     done: &FileDone,
     now_ms: u64,
 ) -> Result<Done, Stop> {
-    let (mut record, mut file) = uploading(book, command, done.file)?;
+    let (mut record, mut file) = uploading(store, command, done.file)?;
     word("etag", &done.etag)?;
     if file.stage() == Stage::Done {
         return Ok(Done { id: command.id, ..Done::default() });
     }
     let sent = match file.upload.clone() {
-        Some(upload) => sent_bytes(book, &record, &file, &upload)?,
+        Some(upload) => sent_bytes(store, &record, &file, &upload)?,
         None => 0,
     };
     let rest = length(&file).saturating_sub(sent);
@@ -90,15 +90,15 @@ pub(super) fn done(
     totals.bytes_uploaded = totals.bytes_uploaded.saturating_add(rest);
     file.set_stage(Stage::Done);
     file.etag.clone_from(&done.etag);
-    book.put_file(record.id, file);
-    save(book, record, now_ms);
+    store.put_file(record.id, file);
+    save(store, record, now_ms);
     Ok(Done { id: command.id, ..Done::default() })
 }
 
 /// The record and a file that may be sent now.
-fn uploading(book: &impl Book, command: &Command, index: u32) -> Result<(Record, File), Stop> {
-    let record = find(book, command.id)?;
-    let file = file_of(book, &record, command.epoch, index)?;
+fn uploading(store: &impl JobStore, command: &Command, index: u32) -> Result<(Record, File), Stop> {
+    let record = find(store, command.id)?;
+    let file = file_of(store, &record, command.epoch, index)?;
     if record.state() != State::Upload || file.dumped.is_none() {
         return Err(Refusal::refused(format!("state: {} sends nothing; upload does", record.state())).into());
     }
@@ -138,13 +138,13 @@ fn word(field: &str, text: &str) -> Result<(), Refusal> {
 }
 
 /// The bytes of the parts that are recorded.
-fn sent_bytes(book: &impl Book, record: &Record, file: &File, upload: &Upload) -> Result<u64, Stop> {
+fn sent_bytes(store: &impl JobStore, record: &Record, file: &File, upload: &Upload) -> Result<u64, Stop> {
     if upload.parts_done == 0 {
         return Ok(0);
     }
     let whole = u64::from(upload.parts_done).saturating_mul(upload.part_bytes);
     // Only the last part is shorter than the others.
     let last = upload.part_length(upload.parts, length(file));
-    let has_last = book.part(record.id, file.index, upload.parts)?.is_some();
+    let has_last = store.part(record.id, file.index, upload.parts)?.is_some();
     Ok(if has_last { whole.saturating_sub(upload.part_bytes) + last } else { whole })
 }

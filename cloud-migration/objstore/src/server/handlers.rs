@@ -12,7 +12,7 @@ use rand::Rng;
 use super::refusal::Refused;
 use super::{MigrationStore, remember};
 use crate::address::check_id;
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 use crate::target::Op;
 use crate::upload::PARTS_MAX;
 use crate::wire::{
@@ -138,7 +138,7 @@ pub async fn uploaded(
         return Err(Refused::new(StatusCode::CONFLICT, "Incomplete", what));
     }
     match target.put(&format!("{id}/{SEALED}"), "{}".into(), true).await {
-        Ok(_) | Err(BackupError::Exists { .. }) => {}
+        Ok(_) | Err(ObjstoreError::Exists { .. }) => {}
         Err(error) => return Err(error.into()),
     }
     remember(&store.inner.sealed, &id);

@@ -30,8 +30,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::address::{Address, STORE_PATH};
 use crate::credentials::Credentials;
-use crate::error::BackupError;
-use crate::target::{Bucket, Location, Patience, Target};
+use crate::error::ObjstoreError;
+use crate::target::{Bucket, Location, RequestOptions, Target};
 
 /// Migrations whose state is remembered; the bucket is asked about the others.
 const REMEMBERED_MAX: usize = 10_000;
@@ -46,13 +46,17 @@ pub struct ServerOptions {
     /// How long a URL that is handed out may be used.
     pub url_life: Duration,
     /// How patient it is with the bucket.
-    pub patience: Patience,
+    pub requests: RequestOptions,
 }
 
 impl ServerOptions {
     /// For this bucket, with everything else as usual.
     pub fn new(bucket: impl Into<String>) -> Self {
-        Self { bucket: bucket.into(), url_life: Duration::from_secs(15 * 60), patience: Patience::default() }
+        Self {
+            bucket: bucket.into(),
+            url_life: Duration::from_secs(15 * 60),
+            requests: RequestOptions::default(),
+        }
     }
 }
 
@@ -83,14 +87,14 @@ impl std::fmt::Debug for Token {
 
 impl MigrationStore {
     /// A store in front of a bucket.
-    pub fn new(options: &ServerOptions, credentials: &Credentials) -> Result<Self, BackupError> {
+    pub fn new(options: &ServerOptions, credentials: &Credentials) -> Result<Self, ObjstoreError> {
         let location = Location { url: options.bucket.clone(), ..Location::default() };
         let Address::S3 { bucket, prefix } = location.url.parse()? else {
-            return Err(BackupError::Invalid(
+            return Err(ObjstoreError::Invalid(
                 "a migration store stands in front of a bucket: s3://bucket/prefix".to_owned(),
             ));
         };
-        let target = Target::with(&location, credentials, options.patience)?;
+        let target = Target::with(&location, credentials, options.requests)?;
         let bucket = Bucket::new(credentials.signer(&bucket)?, prefix);
         let token = credentials.store_token().map(|token| Token(token.to_owned()));
         let (known, sealed) = (Mutex::default(), Mutex::default());

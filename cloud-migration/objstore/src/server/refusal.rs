@@ -4,8 +4,8 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
-use crate::class::{Class, Failure};
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
+use crate::retry::{Failure, FailureClass};
 use crate::wire::Refusal;
 
 /// Why a request is not answered.
@@ -34,17 +34,17 @@ impl IntoResponse for Refused {
     }
 }
 
-impl From<BackupError> for Refused {
-    fn from(error: BackupError) -> Self {
+impl From<ObjstoreError> for Refused {
+    fn from(error: ObjstoreError) -> Self {
         let (status, code) = match &error {
-            BackupError::Unreachable { .. } | BackupError::Busy { .. } => {
+            ObjstoreError::Unreachable { .. } | ObjstoreError::Busy { .. } => {
                 (StatusCode::SERVICE_UNAVAILABLE, "SlowDown")
             }
-            BackupError::NotFound { .. } => (StatusCode::NOT_FOUND, "NoSuchKey"),
-            BackupError::NoBucket { .. } => (StatusCode::NOT_FOUND, "NoSuchBucket"),
-            BackupError::Exists { .. } => (StatusCode::CONFLICT, "Exists"),
+            ObjstoreError::NotFound { .. } => (StatusCode::NOT_FOUND, "NoSuchKey"),
+            ObjstoreError::NoBucket { .. } => (StatusCode::NOT_FOUND, "NoSuchBucket"),
+            ObjstoreError::Exists { .. } => (StatusCode::CONFLICT, "Exists"),
             // The store's keys are at fault, not the client's.
-            BackupError::Denied { .. } | BackupError::Credentials(_) => {
+            ObjstoreError::Denied { .. } | ObjstoreError::Credentials(_) => {
                 (StatusCode::BAD_GATEWAY, "StoreDenied")
             }
             _ => (StatusCode::BAD_REQUEST, "Refused"),
@@ -57,16 +57,16 @@ impl From<BackupError> for Refused {
 impl From<Failure> for Refused {
     fn from(failure: Failure) -> Self {
         let (status, code) = match failure.class {
-            Class::Busy => (StatusCode::SERVICE_UNAVAILABLE, "SlowDown"),
-            Class::BadBytes => (StatusCode::BAD_REQUEST, "InvalidPart"),
-            Class::NoUpload => (StatusCode::NOT_FOUND, "NoSuchUpload"),
-            Class::NoObject => (StatusCode::NOT_FOUND, "NoSuchKey"),
-            Class::NoBucket => (StatusCode::NOT_FOUND, "NoSuchBucket"),
-            Class::Exists => (StatusCode::CONFLICT, "Exists"),
-            Class::Denied => (StatusCode::BAD_GATEWAY, "StoreDenied"),
-            Class::Unknown => (StatusCode::NOT_IMPLEMENTED, "NotImplemented"),
-            Class::Sealed => (StatusCode::CONFLICT, "Sealed"),
-            Class::Refused => (StatusCode::BAD_REQUEST, "Refused"),
+            FailureClass::Busy => (StatusCode::SERVICE_UNAVAILABLE, "SlowDown"),
+            FailureClass::BadBytes => (StatusCode::BAD_REQUEST, "InvalidPart"),
+            FailureClass::NoUpload => (StatusCode::NOT_FOUND, "NoSuchUpload"),
+            FailureClass::NoObject => (StatusCode::NOT_FOUND, "NoSuchKey"),
+            FailureClass::NoBucket => (StatusCode::NOT_FOUND, "NoSuchBucket"),
+            FailureClass::Exists => (StatusCode::CONFLICT, "Exists"),
+            FailureClass::Denied => (StatusCode::BAD_GATEWAY, "StoreDenied"),
+            FailureClass::Unknown => (StatusCode::NOT_IMPLEMENTED, "NotImplemented"),
+            FailureClass::Sealed => (StatusCode::CONFLICT, "Sealed"),
+            FailureClass::Refused => (StatusCode::BAD_REQUEST, "Refused"),
         };
         Self::new(status, code, failure.said)
     }

@@ -3,8 +3,8 @@
 use flotilla_dump::MANIFEST_NAME;
 
 use super::{Op, Target, Urls};
-use crate::class::Class;
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
+use crate::retry::FailureClass;
 use crate::xml::{self, ListedObject, ListedUpload};
 
 /// How many requests that tidy up run at a time.
@@ -14,7 +14,7 @@ const ROUNDS_MAX: u32 = 5;
 
 impl Target {
     /// The objects whose keys begin with `below`, keys without the target's prefix.
-    pub async fn objects(&self, below: &str) -> Result<Vec<ListedObject>, BackupError> {
+    pub async fn objects(&self, below: &str) -> Result<Vec<ListedObject>, ObjstoreError> {
         let mut found = Vec::new();
         let mut token = String::new();
         loop {
@@ -33,7 +33,7 @@ impl Target {
     }
 
     /// The unfinished uploads of keys that begin with `below`.
-    pub async fn uploads(&self, below: &str) -> Result<Vec<ListedUpload>, BackupError> {
+    pub async fn uploads(&self, below: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {
         let mut found = Vec::new();
         let (mut key, mut upload) = (String::new(), String::new());
         loop {
@@ -54,16 +54,20 @@ impl Target {
     }
 
     /// Whether the bucket is there and may be listed.
-    pub(crate) async fn check_listable(&self) -> Result<(), BackupError> {
+    pub(crate) async fn check_listable(&self) -> Result<(), ObjstoreError> {
         self.page::<xml::Objects>(Op::ListObjects { token: "" }, "probe-").await.map(drop)
     }
 
-    async fn page<T: serde::de::DeserializeOwned>(&self, op: Op<'_>, below: &str) -> Result<T, BackupError> {
+    async fn page<T: serde::de::DeserializeOwned>(
+        &self,
+        op: Op<'_>,
+        below: &str,
+    ) -> Result<T, ObjstoreError> {
         let answer = self
             .ask(op, below, |request| request)
             .await
             .map_err(|failure| self.error(failure, &op, below))?;
-        xml::read(&answer.body).map_err(|what| BackupError::Protocol { doing: op.doing(below), what })
+        xml::read(&answer.body).map_err(|what| ObjstoreError::Protocol { doing: op.doing(below), what })
     }
 
     /// A key of the bucket as one below the target's prefix; none: it is not below `below`.
@@ -78,7 +82,7 @@ impl Target {
     }
 
     /// Aborts all unfinished uploads in a migration's folder until the store knows of none. Answers how many there were.
-    pub async fn abort_uploads(&self, folder: &str) -> Result<u64, BackupError> {
+    pub async fn abort_uploads(&self, folder: &str) -> Result<u64, ObjstoreError> {
         let mut aborted = 0;
         for _ in 0..ROUNDS_MAX {
             let uploads = self.uploads_in(folder).await?;
@@ -93,14 +97,14 @@ impl Target {
             each(uploads, abort).await?;
         }
         let said = format!("uploads are still there after {ROUNDS_MAX} rounds");
-        Err(BackupError::Busy { doing: "aborting uploads".to_owned(), said })
+        Err(ObjstoreError::Busy { doing: "aborting uploads".to_owned(), said })
     }
 
     /// Aborts the uploads in a migration's folder that have no parts: whoever created them died before they were recorded, or never heard
     /// the answer. Answers how many there were.
     ///
     /// Others stay. A store that crashed while it completed one may still list it, with parts that are the object's now.
-    pub async fn abort_empty_uploads(&self, folder: &str) -> Result<u64, BackupError> {
+    pub async fn abort_empty_uploads(&self, folder: &str) -> Result<u64, ObjstoreError> {
         let mut aborted = 0;
         for upload in self.uploads_in(folder).await? {
             if self.is_empty(&upload).await? {
@@ -111,28 +115,28 @@ impl Target {
         Ok(aborted)
     }
 
-    async fn uploads_in(&self, folder: &str) -> Result<Vec<ListedUpload>, BackupError> {
+    async fn uploads_in(&self, folder: &str) -> Result<Vec<ListedUpload>, ObjstoreError> {
         match self.uploads(&format!("{folder}/")).await {
             // A store that cannot list uploads has none that could be found.
-            Err(BackupError::Refused { class: Class::Unknown, .. }) => Ok(Vec::new()),
+            Err(ObjstoreError::Refused { class: FailureClass::Unknown, .. }) => Ok(Vec::new()),
             other => other,
         }
     }
 
     /// Whether the store knows the upload, and has no part of it.
-    pub(crate) async fn is_empty(&self, upload: &ListedUpload) -> Result<bool, BackupError> {
+    pub(crate) async fn is_empty(&self, upload: &ListedUpload) -> Result<bool, ObjstoreError> {
         Ok(self.list_parts(&upload.key, &upload.upload_id).await?.is_some_and(|parts| parts.is_empty()))
     }
 
     /// Deletes all objects in a migration's folder, and before that the manifest that names them: it may have been written a
     /// moment before the migration was called off, and must not stand over what is gone. Answers how many objects there were. What a
     /// migration store has sealed in that moment is whole, and stays.
-    pub async fn delete_objects(&self, folder: &str) -> Result<u64, BackupError> {
+    pub async fn delete_objects(&self, folder: &str) -> Result<u64, ObjstoreError> {
         // Not one step, as `object_store` has no conditional delete. Another dump's manifest could come in between only after somebody
         // else has deleted this one: it is written where there is none.
         if self.has_manifest().await? && self.is_named_in_manifest(folder).await? {
             match self.delete(MANIFEST_NAME).await {
-                Err(BackupError::Refused { class: Class::Sealed, .. }) => return Ok(0),
+                Err(ObjstoreError::Refused { class: FailureClass::Sealed, .. }) => return Ok(0),
                 other => other?,
             }
         }
@@ -149,13 +153,13 @@ impl Target {
 
 impl Target {
     /// Whether the manifest is of the migration with this folder. One that cannot be read is nobody's.
-    async fn is_named_in_manifest(&self, folder: &str) -> Result<bool, BackupError> {
+    async fn is_named_in_manifest(&self, folder: &str) -> Result<bool, ObjstoreError> {
         let below = format!("{folder}/");
         match self.manifest().await {
             Ok(manifest) => Ok(manifest.files.iter().any(|file| file.key.starts_with(&below))),
-            Err(BackupError::Manifest(_) | BackupError::Mismatch { .. } | BackupError::NotFound { .. }) => {
-                Ok(false)
-            }
+            Err(
+                ObjstoreError::Manifest(_) | ObjstoreError::Mismatch { .. } | ObjstoreError::NotFound { .. },
+            ) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -163,9 +167,9 @@ impl Target {
 
 /// Does something to each, a few at a time; the first error ends it. (The closure owns what it uses: a future that borrows
 /// through an `AsyncFn` could not be sent to another thread.)
-async fn each<T, Fut>(things: Vec<T>, what: impl Fn(T) -> Fut) -> Result<(), BackupError>
+async fn each<T, Fut>(things: Vec<T>, what: impl Fn(T) -> Fut) -> Result<(), ObjstoreError>
 where
-    Fut: Future<Output = Result<(), BackupError>>,
+    Fut: Future<Output = Result<(), ObjstoreError>>,
 {
     use futures::{StreamExt, TryStreamExt};
     let work: Vec<Fut> = things.into_iter().map(what).collect();

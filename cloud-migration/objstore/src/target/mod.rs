@@ -17,10 +17,10 @@ use http::Method;
 use reqwest::Url;
 
 use crate::address::Address;
-use crate::class::{Class, Failure, Retries};
 use crate::credentials::Credentials;
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 use crate::http::{Answer, Exchange, Http, Request};
+use crate::retry::{Failure, FailureClass, Retries};
 
 pub use objects::{Download, Stat};
 pub(crate) use s3::Bucket;
@@ -37,16 +37,16 @@ pub struct Location {
     pub external_id: Option<String>,
 }
 
-/// How patient requests are.
+/// The timeout and the retry policy of requests to a target.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct RequestOptions {
     /// Without a byte moving for so long, a request has failed.
     pub idle: Duration,
     /// How it is tried again.
     pub retries: Retries,
 }
 
-impl Default for Patience {
+impl Default for RequestOptions {
     fn default() -> Self {
         Self { idle: Duration::from_secs(60), retries: Retries::default() }
     }
@@ -64,7 +64,7 @@ struct Inner {
     /// For errors: who is asked.
     host: String,
     http: Http,
-    patience: Patience,
+    options: RequestOptions,
     urls: Urls,
 }
 
@@ -127,29 +127,29 @@ impl Op<'_> {
 
 impl Target {
     /// Opens a target. Nothing is sent yet.
-    pub fn open(location: &Location, patience: Patience) -> Result<Self, BackupError> {
+    pub fn open(location: &Location, options: RequestOptions) -> Result<Self, ObjstoreError> {
         let credentials = Credentials::load(location.credentials_file.as_deref())?;
-        Self::with(location, &credentials, patience)
+        Self::with(location, &credentials, options)
     }
 
     /// Opens a target behind which no store of the world stands; no credentials are needed.
-    pub fn through(location: &Location, exchange: Exchange) -> Result<Self, BackupError> {
-        let (address, patience) = (location.url.parse()?, Patience::default());
+    pub fn through(location: &Location, exchange: Exchange) -> Result<Self, ObjstoreError> {
+        let (address, options) = (location.url.parse()?, RequestOptions::default());
         let urls = match &address {
             Address::S3 { bucket, prefix } => Urls::S3(s3::Bucket::unsigned(bucket, prefix.clone())),
             Address::Store { base, id } => Urls::Store(store::StoreClient::new(base, id.clone(), None)?),
         };
-        let http = Http::through(exchange, patience.idle);
+        let http = Http::through(exchange, options.idle);
         let host = "the store".to_owned();
-        Ok(Self { inner: Arc::new(Inner { address, host, http, patience, urls }) })
+        Ok(Self { inner: Arc::new(Inner { address, host, http, options, urls }) })
     }
 
     /// Opens a target with these credentials.
     pub fn with(
         location: &Location,
         credentials: &Credentials,
-        patience: Patience,
-    ) -> Result<Self, BackupError> {
+        options: RequestOptions,
+    ) -> Result<Self, ObjstoreError> {
         let mut address: Address = location.url.parse()?;
         if let (Address::Store { id, .. }, Some(external)) = (&mut address, &location.external_id) {
             crate::address::check_id(external)?;
@@ -167,8 +167,8 @@ impl Target {
             Urls::S3(bucket) => bucket.host().unwrap_or_else(|| "the store".to_owned()),
             Urls::Store(store) => store.host(),
         };
-        let http = Http::new(patience.idle);
-        Ok(Self { inner: Arc::new(Inner { address, host, http, patience, urls }) })
+        let http = Http::new(options.idle);
+        Ok(Self { inner: Arc::new(Inner { address, host, http, options, urls }) })
     }
 
     /// Where it is. Holds no secret.
@@ -186,10 +186,10 @@ impl Target {
     }
 
     pub(crate) fn retries(&self) -> Retries {
-        self.inner.patience.retries
+        self.inner.options.retries
     }
 
-    pub(crate) fn error(&self, failure: Failure, op: &Op<'_>, key: &str) -> BackupError {
+    pub(crate) fn error(&self, failure: Failure, op: &Op<'_>, key: &str) -> ObjstoreError {
         failure.into_error(&op.doing(key), key, self.host())
     }
 
@@ -217,9 +217,9 @@ impl Target {
             };
             tries += 1;
             let helps = match failure.class {
-                Class::Busy | Class::BadBytes => true,
+                FailureClass::Busy | FailureClass::BadBytes => true,
                 // A new URL, once: the second refusal is meant.
-                Class::Denied => !std::mem::replace(&mut denied, true),
+                FailureClass::Denied => !std::mem::replace(&mut denied, true),
                 _ => false,
             };
             if !helps || tries > retries.most {

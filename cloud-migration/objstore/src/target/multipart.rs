@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::{Op, Target, Urls};
-use crate::class::{Class, Failure};
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 use crate::http::{Answer, Body, Request};
+use crate::retry::{Failure, FailureClass};
 use crate::xml::{self, ListedPart};
 
 /// How often an upload is aborted before it must be gone: parts that were under way at the first abort may come in later.
@@ -13,7 +13,7 @@ const ABORTS_MAX: u32 = 5;
 
 impl Target {
     /// Begins an upload. Answers what the store calls it.
-    pub async fn create_upload(&self, key: &str, parts: u32) -> Result<String, BackupError> {
+    pub async fn create_upload(&self, key: &str, parts: u32) -> Result<String, ObjstoreError> {
         let op = Op::Create;
         let made = match &self.inner.urls {
             Urls::S3(_) => self.ask(op, key, |request| request).await.and_then(|answer| {
@@ -31,7 +31,7 @@ impl Target {
         key: &str,
         upload: &str,
         number: u32,
-    ) -> Result<reqwest::Url, BackupError> {
+    ) -> Result<reqwest::Url, ObjstoreError> {
         let op = Op::Part { upload, number };
         self.url(&op, key, false).await.map_err(|failure| self.error(failure, &op, key))
     }
@@ -54,7 +54,7 @@ impl Target {
         &self,
         key: &str,
         upload: &str,
-    ) -> Result<Option<BTreeMap<u32, ListedPart>>, BackupError> {
+    ) -> Result<Option<BTreeMap<u32, ListedPart>>, ObjstoreError> {
         let mut found = BTreeMap::new();
         let mut after = 0;
         loop {
@@ -63,7 +63,7 @@ impl Target {
                 self.ask(op, key, |request| request).await.and_then(|answer| read::<xml::Parts>(&answer));
             let page = match page {
                 Ok(page) => page,
-                Err(failure) if matches!(failure.class, Class::NoUpload | Class::NoObject) => {
+                Err(failure) if matches!(failure.class, FailureClass::NoUpload | FailureClass::NoObject) => {
                     return Ok(None);
                 }
                 Err(failure) => return Err(self.error(failure, &op, key)),
@@ -98,25 +98,27 @@ impl Target {
     }
 
     /// Aborts an upload until the store no longer knows it.
-    pub async fn abort_upload(&self, key: &str, upload: &str) -> Result<(), BackupError> {
+    pub async fn abort_upload(&self, key: &str, upload: &str) -> Result<(), ObjstoreError> {
         let op = Op::Abort { upload };
         for _ in 0..ABORTS_MAX {
             match self.ask(op, key, |request| request).await {
                 Ok(_) => {}
-                Err(failure) if matches!(failure.class, Class::NoUpload | Class::NoObject) => return Ok(()),
+                Err(failure) if matches!(failure.class, FailureClass::NoUpload | FailureClass::NoObject) => {
+                    return Ok(());
+                }
                 Err(failure) => return Err(self.error(failure, &op, key)),
             }
             if self.list_parts(key, upload).await?.is_none_or(|parts| parts.is_empty()) {
                 return Ok(());
             }
         }
-        Err(BackupError::Busy { doing: op.doing(key), said: "the store still has parts of it".to_owned() })
+        Err(ObjstoreError::Busy { doing: op.doing(key), said: "the store still has parts of it".to_owned() })
     }
 }
 
 fn read<T: serde::de::DeserializeOwned>(answer: &Answer) -> Result<T, Failure> {
     xml::read(&answer.body).map_err(|what| Failure {
-        class: Class::Refused,
+        class: FailureClass::Refused,
         said: format!("its answer makes no sense: {what}"),
         unanswered: false,
     })

@@ -1,4 +1,4 @@
-//! Whole objects: small ones are written and read in one piece, large ones read as a stream.
+//! Whole objects: small ones are written and read in one request, large ones read as a stream.
 
 use bytes::Bytes;
 use flotilla_dump::{MANIFEST_NAME, Manifest, PLAN_NAME};
@@ -6,9 +6,9 @@ use http::header::{ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
 use rand::Rng;
 
 use super::{Op, Target};
-use crate::class::Class;
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 use crate::http::{Body, Request, failed, header};
+use crate::retry::FailureClass;
 
 /// The longest object that is read whole: a manifest names a quarter of a million files at most.
 const MANIFEST_BYTES_MAX: u64 = 256 << 20;
@@ -42,11 +42,11 @@ impl Download {
     }
 
     /// The next bytes; none: the end.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, BackupError> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, ObjstoreError> {
         let idle = self.target.http().idle();
         let next = match tokio::time::timeout(idle, self.response.chunk()).await {
             Ok(next) => next.map_err(failed),
-            Err(_) => Err(crate::class::Failure::unanswered(format!("nothing moved for {idle:?}"))),
+            Err(_) => Err(crate::retry::Failure::unanswered(format!("nothing moved for {idle:?}"))),
         };
         next.map_err(|failure| self.target.error(failure, &Op::Get, &self.key))
     }
@@ -54,7 +54,7 @@ impl Download {
 
 impl Target {
     /// Writes a small object. `create_only`: `Exists`, if there is one.
-    pub async fn put(&self, key: &str, bytes: Bytes, create_only: bool) -> Result<Stat, BackupError> {
+    pub async fn put(&self, key: &str, bytes: Bytes, create_only: bool) -> Result<Stat, ObjstoreError> {
         let length = bytes.len() as u64;
         let dress = |request: Request| {
             let request = Request { create_only, ..request }.body(Body::Bytes(bytes.clone()));
@@ -66,14 +66,14 @@ impl Target {
     }
 
     /// Reads a small object.
-    pub async fn get(&self, key: &str) -> Result<Bytes, BackupError> {
+    pub async fn get(&self, key: &str) -> Result<Bytes, ObjstoreError> {
         let dress = |request: Request| Request { answer_bytes_max: MANIFEST_BYTES_MAX, ..request };
         let answer = self.ask(Op::Get, key, dress).await;
         Ok(answer.map_err(|failure| self.error(failure, &Op::Get, key))?.body)
     }
 
     /// Begins to read an object from a byte on.
-    pub async fn download(&self, key: &str, from: u64) -> Result<Download, BackupError> {
+    pub async fn download(&self, key: &str, from: u64) -> Result<Download, ObjstoreError> {
         let op = Op::Get;
         let url = self.url(&op, key, false).await.map_err(|failure| self.error(failure, &op, key))?;
         let mut request = Request::new(op.method(), url);
@@ -84,51 +84,51 @@ impl Target {
         let response = self.http().open(request).await.map_err(|failure| self.error(failure, &op, key))?;
         if from > 0 && response.status() != http::StatusCode::PARTIAL_CONTENT {
             let what = "it does not send objects from a byte on".to_owned();
-            return Err(BackupError::Protocol { doing: op.doing(key), what });
+            return Err(ObjstoreError::Protocol { doing: op.doing(key), what });
         }
         Ok(Download { response, target: self.clone(), key: key.to_owned() })
     }
 
     /// What is known of an object; none: there is none.
-    pub async fn head(&self, key: &str) -> Result<Option<Stat>, BackupError> {
+    pub async fn head(&self, key: &str) -> Result<Option<Stat>, ObjstoreError> {
         match self.ask(Op::Head, key, |request| request).await {
             Ok(answer) => Ok(Some(Stat { length: answer.length.unwrap_or(0), etag: answer.etag })),
             // An answer to HEAD has no body that says what is missing.
-            Err(failure) if failure.class == Class::NoObject => Ok(None),
+            Err(failure) if failure.class == FailureClass::NoObject => Ok(None),
             Err(failure) => Err(self.error(failure, &Op::Head, key)),
         }
     }
 
     /// Deletes an object. It need not be there.
-    pub async fn delete(&self, key: &str) -> Result<(), BackupError> {
+    pub async fn delete(&self, key: &str) -> Result<(), ObjstoreError> {
         match self.ask(Op::Delete, key, |request| request).await {
             Ok(_) => Ok(()),
-            Err(failure) if failure.class == Class::NoObject => Ok(()),
+            Err(failure) if failure.class == FailureClass::NoObject => Ok(()),
             Err(failure) => Err(self.error(failure, &Op::Delete, key)),
         }
     }
 
     /// Checks what a migration will need: listing, reading, writing and deleting with these credentials, and no dump here yet. A migration store
     /// that does not know the migration yet is only asked whether it would take one: nothing can be there before.
-    pub async fn check_writable(&self) -> Result<(), BackupError> {
+    pub async fn check_writable(&self) -> Result<(), ObjstoreError> {
         if !self.is_registered() {
             return self.check_store().await;
         }
         if self.has_manifest().await? {
-            return Err(BackupError::Exists { key: MANIFEST_NAME.to_owned() });
+            return Err(ObjstoreError::Exists { key: MANIFEST_NAME.to_owned() });
         }
         self.probe().await
     }
 
     /// Writes an object, reads it back and deletes it.
-    pub(crate) async fn probe(&self) -> Result<(), BackupError> {
+    pub(crate) async fn probe(&self) -> Result<(), ObjstoreError> {
         let probe = format!("probe-{:016x}", rand::rng().random::<u64>());
         let written = Bytes::from_static(b"flotilla was here");
         self.put(&probe, written.clone(), false).await?;
         let read = self.get(&probe).await;
         self.delete(&probe).await?;
         if read? != written {
-            return Err(BackupError::Mismatch {
+            return Err(ObjstoreError::Mismatch {
                 key: probe,
                 what: "other bytes came back than were sent".to_owned(),
             });
@@ -137,11 +137,11 @@ impl Target {
     }
 
     /// Whether a whole dump is here. A missing bucket is an error.
-    pub async fn has_manifest(&self) -> Result<bool, BackupError> {
+    pub async fn has_manifest(&self) -> Result<bool, ObjstoreError> {
         Ok(self.is_registered() && self.look_for_manifest().await?.is_some())
     }
 
-    async fn look_for_manifest(&self) -> Result<Option<Stat>, BackupError> {
+    async fn look_for_manifest(&self) -> Result<Option<Stat>, ObjstoreError> {
         let found = self.head(MANIFEST_NAME).await?;
         if found.is_none() {
             // The answer to HEAD is the same for a missing object and a missing bucket, and some stores make a bucket at the first
@@ -152,29 +152,29 @@ impl Target {
     }
 
     /// Writes the plan into a migration's folder.
-    pub async fn put_plan(&self, folder: &str, json: &[u8]) -> Result<(), BackupError> {
+    pub async fn put_plan(&self, folder: &str, json: &[u8]) -> Result<(), ObjstoreError> {
         self.put(&format!("{folder}/{PLAN_NAME}"), Bytes::copy_from_slice(json), false).await.map(drop)
     }
 
     /// Writes the manifest: what makes a prefix a dump. Fine if the very same one is there, from an earlier try; `Exists`
     /// if another one is.
-    pub async fn put_manifest(&self, json: &[u8]) -> Result<(), BackupError> {
+    pub async fn put_manifest(&self, json: &[u8]) -> Result<(), ObjstoreError> {
         // Not every store knows create-only writes; this look is for those that do not.
         let found = match self.head(MANIFEST_NAME).await? {
-            Some(_) => Err(BackupError::Exists { key: MANIFEST_NAME.to_owned() }),
+            Some(_) => Err(ObjstoreError::Exists { key: MANIFEST_NAME.to_owned() }),
             None => self.put(MANIFEST_NAME, Bytes::copy_from_slice(json), true).await.map(drop),
         };
         match found {
-            Err(BackupError::Exists { .. }) if self.get(MANIFEST_NAME).await? == json => Ok(()),
+            Err(ObjstoreError::Exists { .. }) if self.get(MANIFEST_NAME).await? == json => Ok(()),
             other => other,
         }
     }
 
     /// Reads the manifest.
-    pub async fn manifest(&self) -> Result<Manifest, BackupError> {
+    pub async fn manifest(&self) -> Result<Manifest, ObjstoreError> {
         match self.look_for_manifest().await? {
-            None => Err(BackupError::NotFound { key: MANIFEST_NAME.to_owned() }),
-            Some(stat) if stat.length > MANIFEST_BYTES_MAX => Err(BackupError::Mismatch {
+            None => Err(ObjstoreError::NotFound { key: MANIFEST_NAME.to_owned() }),
+            Some(stat) if stat.length > MANIFEST_BYTES_MAX => Err(ObjstoreError::Mismatch {
                 key: MANIFEST_NAME.to_owned(),
                 what: format!("it has {} bytes, the limit is {MANIFEST_BYTES_MAX}", stat.length),
             }),

@@ -8,7 +8,7 @@ use object_store::signer::{SignedUrlOptions, Signer};
 use reqwest::Url;
 
 use super::Op;
-use crate::class::{Class, Failure};
+use crate::retry::{Failure, FailureClass};
 
 /// Each try signs anew, so a URL need not live longer than the longest part takes.
 const URL_LIFE: Duration = Duration::from_secs(3600);
@@ -63,7 +63,7 @@ impl Bucket {
         let is_listing = matches!(op, Op::ListUploads { .. } | Op::ListObjects { .. });
         // `Path::from` would turn `~`, `*` and the like into `%7E` in the key itself, where no listing finds it.
         let path = Path::parse(if is_listing { "" } else { &full }).map_err(|error| Failure {
-            class: Class::Refused,
+            class: FailureClass::Refused,
             said: error.to_string(),
             unanswered: false,
         })?;
@@ -77,7 +77,7 @@ impl Bucket {
         signed.map_err(|error| match error {
             object_store::Error::Generic { .. } => Failure::unanswered("cannot get the keys to sign with"),
             _ => Failure {
-                class: Class::Denied,
+                class: FailureClass::Denied,
                 said: "cannot sign with these keys".to_owned(),
                 unanswered: false,
             },

@@ -11,9 +11,9 @@ use serde::de::DeserializeOwned;
 
 use super::{Op, Target, Urls};
 use crate::address::STORE_PATH;
-use crate::class::{Class, Failure};
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 use crate::http::{Body, Http, Request};
+use crate::retry::{Failure, FailureClass};
 use crate::wire::{AskedUrl, CompleteParts, Completed, Migration, MultipartUrls, PartCount, UrlRequest};
 
 /// How many parts' URLs are asked for at a time: they expire while they wait.
@@ -42,12 +42,12 @@ impl std::fmt::Debug for StoreClient {
 }
 
 impl StoreClient {
-    pub fn new(base: &str, id: Option<String>, token: Option<&str>) -> Result<Self, BackupError> {
+    pub fn new(base: &str, id: Option<String>, token: Option<&str>) -> Result<Self, ObjstoreError> {
         let header = |token: &str| {
             let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-                .map_err(|_| BackupError::Credentials("the store's token is no header value".to_owned()))?;
+                .map_err(|_| ObjstoreError::Credentials("the store's token is no header value".to_owned()))?;
             value.set_sensitive(true);
-            Ok::<_, BackupError>(value)
+            Ok::<_, ObjstoreError>(value)
         };
         let token = token.map(header).transpose()?;
         Ok(Self { base: base.to_owned(), id, token, parts: Mutex::default() })
@@ -108,7 +108,12 @@ impl StoreClient {
         let status: Result<serde_json::Value, _> = self.call(http, Method::GET, "", &()).await;
         match status {
             // A store that answers and does not know this question is a store all the same.
-            Err(failure) if matches!(failure.class, Class::NoObject | Class::Refused | Class::Unknown) => {
+            Err(failure)
+                if matches!(
+                    failure.class,
+                    FailureClass::NoObject | FailureClass::Refused | FailureClass::Unknown
+                ) =>
+            {
                 Ok(())
             }
             other => other.map(drop),
@@ -207,13 +212,13 @@ impl StoreClient {
 }
 
 fn refused(what: &str) -> Failure {
-    Failure { class: Class::Refused, said: what.to_owned(), unanswered: false }
+    Failure { class: FailureClass::Refused, said: what.to_owned(), unanswered: false }
 }
 
 impl Target {
     /// Makes the migration known to a migration store, which answers what it calls it; none: a bucket needs no such thing.
     /// Open the target again with that id.
-    pub async fn register(&self) -> Result<Option<String>, BackupError> {
+    pub async fn register(&self) -> Result<Option<String>, ObjstoreError> {
         let Urls::Store(store) = &self.inner.urls else { return Ok(None) };
         let made = self.again("registering the migration", || store.register(self.http())).await?;
         crate::address::check_id(&made.id)?;
@@ -229,13 +234,13 @@ impl Target {
     }
 
     /// Asks a migration store whether it would take a migration.
-    pub(crate) async fn check_store(&self) -> Result<(), BackupError> {
+    pub(crate) async fn check_store(&self) -> Result<(), ObjstoreError> {
         let Urls::Store(store) = &self.inner.urls else { return Ok(()) };
         self.again("asking the migration store", || store.status(self.http())).await
     }
 
     /// Tells a migration store that everything is there. Idempotent.
-    pub async fn acknowledge(&self) -> Result<(), BackupError> {
+    pub async fn acknowledge(&self) -> Result<(), ObjstoreError> {
         let Urls::Store(store) = &self.inner.urls else { return Ok(()) };
         self.again("telling the store that all is uploaded", || store.uploaded(self.http())).await
     }
@@ -245,12 +250,12 @@ impl Target {
         &self,
         doing: &str,
         ask: impl Fn() -> F,
-    ) -> Result<T, BackupError> {
+    ) -> Result<T, ObjstoreError> {
         let retries = self.retries();
         for tries in 1.. {
             match ask().await {
                 Ok(answer) => return Ok(answer),
-                Err(failure) if failure.class == Class::Busy && tries <= retries.most => {
+                Err(failure) if failure.class == FailureClass::Busy && tries <= retries.most => {
                     tokio::time::sleep(retries.wait(tries)).await;
                 }
                 Err(failure) => return Err(failure.into_error(doing, "the migration", self.host())),

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 
-use crate::class::Class;
+use crate::retry::FailureClass;
 
 /// An upload in parts that has begun.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,7 +28,7 @@ pub trait UploadEvents: Send + Sync + 'static {
     fn sent(&self, _bytes: u64) {}
 
     /// A request failed and is tried again.
-    fn retried(&self, _class: Class) {}
+    fn retried(&self, _class: FailureClass) {}
 
     /// So many requests with data are under way now, over all files.
     fn in_flight(&self, _requests: usize) {}

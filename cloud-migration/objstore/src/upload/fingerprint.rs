@@ -11,8 +11,8 @@ use tokio::sync::watch;
 
 use super::UploadJob;
 use super::local::{LocalFile, blocking};
-use crate::error::BackupError;
-use crate::turns::in_turn;
+use crate::cpu_limit::with_cpu_permit;
+use crate::error::ObjstoreError;
 
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -39,15 +39,15 @@ pub struct Fingerprint {
 
 impl Reading {
     /// Begins to read a job's file, away from the runtime's threads; that ends when the file does, or when nobody waits any more.
-    pub fn begin(file: Arc<dyn LocalFile>, job: &UploadJob, part_bytes: u64) -> Result<Self, BackupError> {
-        let size = file.size().map_err(|source| BackupError::Local { path: job.path.clone(), source })?;
+    pub fn begin(file: Arc<dyn LocalFile>, job: &UploadJob, part_bytes: u64) -> Result<Self, ObjstoreError> {
+        let size = file.size().map_err(|source| ObjstoreError::Local { path: job.path.clone(), source })?;
         if size != job.length {
             let what = format!("it has {size} bytes, {} were dumped", job.length);
-            return Err(BackupError::LocalDamaged { path: job.path.clone(), what });
+            return Err(ObjstoreError::LocalDamaged { path: job.path.clone(), what });
         }
         let (to, known) = watch::channel(Known::default());
         let read = blocking(move || {
-            let read = in_turn(|| Fingerprint::read(&*file, size, part_bytes, &to));
+            let read = with_cpu_permit(|| Fingerprint::read(&*file, size, part_bytes, &to));
             if let Some(whole) = read.transpose() {
                 to.send_modify(|known| known.whole = Some(whole.map(Arc::new).map_err(Arc::new)));
             }
@@ -58,7 +58,7 @@ impl Reading {
     }
 
     /// The MD5 of a part, from 1, once it was read.
-    pub async fn part(&self, number: u32) -> Result<[u8; 16], BackupError> {
+    pub async fn part(&self, number: u32) -> Result<[u8; 16], ObjstoreError> {
         let at = (number as usize).saturating_sub(1);
         let found = |known: &Known| match (known.parts.get(at), &known.whole) {
             (Some(part), _) => Some(Ok(*part)),
@@ -68,7 +68,7 @@ impl Reading {
         };
         self.when(found).await?.map_err(|source| match source {
             Some(source) => self.failed(&source),
-            None => BackupError::LocalDamaged {
+            None => ObjstoreError::LocalDamaged {
                 path: self.path.clone(),
                 what: format!("it is shorter than it was: part {number} is missing"),
             },
@@ -76,25 +76,25 @@ impl Reading {
     }
 
     /// All digests, once the file was read to its end.
-    pub async fn whole(&self) -> Result<Arc<Fingerprint>, BackupError> {
+    pub async fn whole(&self) -> Result<Arc<Fingerprint>, ObjstoreError> {
         self.when(|known| known.whole.clone()).await?.map_err(|source| self.failed(&source))
     }
 
     /// Whether a part's ETag is right.
-    pub async fn is_part(&self, number: u32, etag: &str) -> Result<bool, BackupError> {
+    pub async fn is_part(&self, number: u32, etag: &str) -> Result<bool, ObjstoreError> {
         Ok(bare(etag) == hex(&self.part(number).await?))
     }
 
-    async fn when<T>(&self, look: impl Fn(&Known) -> Option<T>) -> Result<T, BackupError> {
+    async fn when<T>(&self, look: impl Fn(&Known) -> Option<T>) -> Result<T, ObjstoreError> {
         let mut known = self.known.clone();
         let ready = known.wait_for(|known| look(known).is_some()).await;
         // Only the end of this process ends the reading before it has said how it ended.
-        ready.ok().and_then(|known| look(&known)).ok_or(BackupError::Cancelled)
+        ready.ok().and_then(|known| look(&known)).ok_or(ObjstoreError::Cancelled)
     }
 
-    fn failed(&self, source: &std::io::Error) -> BackupError {
+    fn failed(&self, source: &std::io::Error) -> ObjstoreError {
         let source = std::io::Error::new(source.kind(), source.to_string());
-        BackupError::Local { path: self.path.clone(), source }
+        ObjstoreError::Local { path: self.path.clone(), source }
     }
 }
 
@@ -135,12 +135,12 @@ impl Fingerprint {
     }
 
     /// Whether it is the file that was dumped.
-    pub fn check(&self, job: &UploadJob) -> Result<(), BackupError> {
+    pub fn check(&self, job: &UploadJob) -> Result<(), ObjstoreError> {
         if self.blake3 == job.blake3 {
             return Ok(());
         }
         let what = "its digest is not that of what was dumped".to_owned();
-        Err(BackupError::LocalDamaged { path: job.path.clone(), what })
+        Err(ObjstoreError::LocalDamaged { path: job.path.clone(), what })
     }
 
     /// Whether the object's ETag is right, sent in parts or, where there is one part, whole.

@@ -1,11 +1,11 @@
-//! Sends local files to a target: each in one piece or in parts, as many at a time as the store bears, each byte checked.
+//! Sends local files to a target: each in one request or in parts, as many at a time as the store bears, each byte checked.
 //!
 //! ```text
 //!   is the object there already? -- yes: read and digest the file, compare --------------------------> done
 //!                     | no
 //!                     +-------------------> in parts
 //!                     |                       create, recorded | or resume: list, keep what is right
-//!   in one piece, once all of it was read     send the rest, in any order, each once it was read and digested
+//!   in one request, once all of it was read     send the rest, in any order, each once it was read and digested
 //!                     |                       complete, once all of it was read and is what was dumped
 //!                     `----> is the object there, with the right ETag and length? --> done
 //! ```
@@ -14,15 +14,15 @@
 //!   becomes an object before the whole was compared with the digest of what was dumped.
 //! * An upload is recorded before its first part is sent, so that whoever comes later can find it, go on or abort it.
 //! * What the store lists is what it has; the record only says where to look.
-//! * No part is in memory: a request reads its part from the disk in pieces, as fast as they leave.
+//! * No part is in memory: a request reads its part from the disk in chunks, as fast as they leave.
 //! * Dropping the future, or cancelling, closes the connections at once.
 
+mod body;
+mod concurrency;
 mod events;
 mod fingerprint;
-mod gate;
 mod local;
 mod parts;
-mod piece;
 mod whole;
 
 use std::collections::BTreeMap;
@@ -33,13 +33,13 @@ use flotilla_dump::Digest;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 use crate::target::Target;
 use flotilla_env::RateLimiter;
 
+use concurrency::ConcurrencyLimit;
 pub use events::{NoEvents, Started, UploadEvents};
 use fingerprint::Reading;
-use gate::Gate;
 pub use local::{LocalFile, LocalFiles, SystemFiles};
 
 /// S3's rule: no upload has more parts.
@@ -81,7 +81,7 @@ impl Default for Limits {
 pub struct Uploader {
     target: Target,
     limits: Limits,
-    gate: Gate,
+    concurrency: ConcurrencyLimit,
     /// Requests that have passed it.
     in_flight: Arc<Mutex<usize>>,
     rate: RateLimiter,
@@ -134,9 +134,9 @@ pub struct Uploaded {
 impl Uploader {
     /// An uploader for one target.
     pub fn new(target: Target, limits: Limits) -> Self {
-        let gate = Gate::new(limits.parallel_parts);
+        let concurrency = ConcurrencyLimit::new(limits.parallel_parts);
         let rate = RateLimiter::new(limits.bytes_per_second);
-        Self { target, limits, gate, in_flight: Arc::default(), rate, files: Arc::new(SystemFiles) }
+        Self { target, limits, concurrency, in_flight: Arc::default(), rate, files: Arc::new(SystemFiles) }
     }
 
     /// The same, for files that lie elsewhere than with the operating system.
@@ -162,18 +162,18 @@ impl Uploader {
         job: &UploadJob,
         events: Arc<dyn UploadEvents>,
         cancel: &CancellationToken,
-    ) -> Result<Uploaded, BackupError> {
+    ) -> Result<Uploaded, ObjstoreError> {
         tokio::select! {
             biased;
-            () = cancel.cancelled() => Err(BackupError::Cancelled),
+            () = cancel.cancelled() => Err(ObjstoreError::Cancelled),
             done = Box::pin(self.send(job, events)) => done,
         }
     }
 
-    async fn send(&self, job: &UploadJob, events: Arc<dyn UploadEvents>) -> Result<Uploaded, BackupError> {
+    async fn send(&self, job: &UploadJob, events: Arc<dyn UploadEvents>) -> Result<Uploaded, ObjstoreError> {
         let part_bytes = self.part_bytes(job);
         let opened = self.files.open(&job.path);
-        let file = opened.map_err(|source| BackupError::Local { path: job.path.clone(), source })?;
+        let file = opened.map_err(|source| ObjstoreError::Local { path: job.path.clone(), source })?;
         let reading = Reading::begin(file.clone(), job, part_bytes)?;
         if let Some(etag) = self.is_there(job, &reading).await? {
             return Ok(Uploaded { etag, length: job.length, kept_bytes: job.length });
@@ -203,7 +203,7 @@ impl Uploader {
     }
 
     /// The object's ETag, if it is there as it should be.
-    async fn is_there(&self, job: &UploadJob, reading: &Reading) -> Result<Option<String>, BackupError> {
+    async fn is_there(&self, job: &UploadJob, reading: &Reading) -> Result<Option<String>, ObjstoreError> {
         let stat = self.target.head(&job.key).await?;
         let Some(stat) = stat.filter(|stat| stat.length == job.length) else { return Ok(None) };
         let print = reading.whole().await?;

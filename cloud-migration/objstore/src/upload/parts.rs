@@ -6,14 +6,14 @@ use std::sync::Arc;
 use futures::{StreamExt, TryStreamExt};
 use http::header::{HeaderName, HeaderValue};
 
+use super::body::{Slice, body};
 use super::events::{Started, UploadEvents};
 use super::fingerprint::{Reading, bare, base64, hex};
 use super::local::LocalFile;
-use super::piece::{self, Slice};
 use super::{Resume, UploadJob, Uploader};
-use crate::class::{Class, Failure};
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 use crate::http::Request;
+use crate::retry::{Failure, FailureClass};
 use crate::target::Op;
 
 /// How often a file is begun again because the store lost its upload.
@@ -34,7 +34,7 @@ enum Trouble {
     /// The store, or the way to it.
     Store(Failure),
     /// The file.
-    Here(BackupError),
+    Here(ObjstoreError),
 }
 
 /// How an upload ended.
@@ -45,7 +45,7 @@ enum End {
     Lost(Failure),
 }
 
-/// Tells of a request that has passed the gate, and of its end, also if it is called off. Told under the lock: the last word is true.
+/// Tells of a request that holds a permit, and of its end, also if it is called off. Told under the lock: the last word is true.
 struct InFlight<'a>(&'a Sending<'a>);
 
 impl<'a> InFlight<'a> {
@@ -67,7 +67,7 @@ impl Drop for InFlight<'_> {
 
 impl Sending<'_> {
     /// Sends the file in parts. Answers the object's ETag, and how many bytes were there already.
-    pub async fn in_parts(&self) -> Result<(String, u64), BackupError> {
+    pub async fn in_parts(&self) -> Result<(String, u64), ObjstoreError> {
         let mut resume = self.job.resume.clone();
         let mut kept_bytes = 0;
         let mut beginnings = 0;
@@ -91,12 +91,12 @@ impl Sending<'_> {
         }
     }
 
-    fn error(&self, failure: Failure, op: &Op<'_>) -> BackupError {
+    fn error(&self, failure: Failure, op: &Op<'_>) -> ObjstoreError {
         self.uploader.target.error(failure, op, &self.job.key)
     }
 
     /// The upload to go on with, and the parts that need not be sent.
-    async fn begin(&self, resume: Option<&Resume>) -> Result<(String, BTreeMap<u32, String>), BackupError> {
+    async fn begin(&self, resume: Option<&Resume>) -> Result<(String, BTreeMap<u32, String>), ObjstoreError> {
         if let Some(resume) = resume
             && let Some(kept) = self.kept(resume).await?
         {
@@ -111,18 +111,18 @@ impl Sending<'_> {
         if let Err(why) = self.events.created(&started).await {
             // Nobody else knows of it, so nobody else would abort it.
             target.abort_upload(key, &started.upload_id).await?;
-            return Err(BackupError::Unrecorded(why));
+            return Err(ObjstoreError::Unrecorded(why));
         }
         Ok((started.upload_id, BTreeMap::new()))
     }
 
     /// The parts of an earlier try that are right; none: the store does not know the upload.
-    async fn kept(&self, resume: &Resume) -> Result<Option<BTreeMap<u32, String>>, BackupError> {
+    async fn kept(&self, resume: &Resume) -> Result<Option<BTreeMap<u32, String>>, ObjstoreError> {
         let listed = match self.uploader.target.list_parts(&self.job.key, &resume.upload_id).await {
             Ok(Some(listed)) => listed,
             Ok(None) => return Ok(None),
             // Not allowed to list, or unable to: then the record is all there is.
-            Err(BackupError::Denied { .. } | BackupError::Refused { .. }) => {
+            Err(ObjstoreError::Denied { .. } | ObjstoreError::Refused { .. }) => {
                 return Ok(Some(self.right(resume.parts.clone()).await?));
             }
             Err(error) => return Err(error),
@@ -132,7 +132,7 @@ impl Sending<'_> {
     }
 
     /// Those whose ETags are right.
-    async fn right(&self, found: BTreeMap<u32, String>) -> Result<BTreeMap<u32, String>, BackupError> {
+    async fn right(&self, found: BTreeMap<u32, String>) -> Result<BTreeMap<u32, String>, ObjstoreError> {
         let mut right = BTreeMap::new();
         for (number, etag) in found.into_iter().filter(|(number, _)| (1..=self.parts()).contains(number)) {
             if self.reading.is_part(number, &etag).await? {
@@ -147,16 +147,16 @@ impl Sending<'_> {
         u32::try_from(self.job.length.div_ceil(self.part_bytes).max(1)).unwrap_or(u32::MAX)
     }
 
-    async fn finish(&self, upload: &str, mut etags: BTreeMap<u32, String>) -> Result<End, BackupError> {
+    async fn finish(&self, upload: &str, mut etags: BTreeMap<u32, String>) -> Result<End, ObjstoreError> {
         let missing: Vec<u32> = (1..=self.parts()).filter(|number| !etags.contains_key(number)).collect();
-        // The gate bounds what runs; more are lined up only so that the next is ready.
+        // The concurrency limit bounds what runs; more are lined up only so that the next is ready.
         let at_a_time = self.uploader.limits.parallel_parts.max(1);
         let sends = missing.into_iter().map(|number| self.numbered_part(upload, number));
         let sent: Result<Vec<_>, Trouble> =
             futures::stream::iter(sends).buffer_unordered(at_a_time).try_collect().await;
         match sent {
             Ok(sent) => etags.extend(sent),
-            Err(Trouble::Store(failure)) if failure.class == Class::NoUpload => {
+            Err(Trouble::Store(failure)) if failure.class == FailureClass::NoUpload => {
                 return self.found(failure).await;
             }
             Err(Trouble::Store(failure)) => {
@@ -202,12 +202,12 @@ impl Sending<'_> {
             };
             tries += 1;
             let helps = match failure.class {
-                Class::Busy => {
-                    self.uploader.gate.shrink();
+                FailureClass::Busy => {
+                    self.uploader.concurrency.shrink();
                     true
                 }
-                Class::BadBytes => true,
-                Class::Denied => !std::mem::replace(&mut denied, true),
+                FailureClass::BadBytes => true,
+                FailureClass::Denied => !std::mem::replace(&mut denied, true),
                 _ => false,
             };
             if !helps || tries > retries.most {
@@ -216,7 +216,7 @@ impl Sending<'_> {
             self.events.retried(failure.class);
             tracing::debug!(key = self.job.key, offset, said = failure.said, "sending a part again");
             // A new URL needs no wait; its failure says nothing of the store's load.
-            if failure.class != Class::Denied {
+            if failure.class != FailureClass::Denied {
                 tokio::time::sleep(retries.wait(tries)).await;
             }
         }
@@ -229,22 +229,22 @@ impl Sending<'_> {
         slice: Slice,
         again: bool,
     ) -> Result<String, Failure> {
-        let _passage = self.uploader.gate.pass().await;
+        let _permit = self.uploader.concurrency.acquire().await;
         let _told = InFlight::begin(self);
         let header = HeaderValue::from_str(&base64(&md5)).expect("base 64 is a header value");
-        let body = piece::body(slice, self.uploader.rate.clone(), Arc::clone(&self.events));
+        let body = body(slice, self.uploader.rate.clone(), Arc::clone(&self.events));
         let dress =
             |request: Request| request.header(HeaderName::from_static("content-md5"), header).body(body);
         let etag = self.uploader.target.put_part(&self.job.key, op, again, dress).await?;
         if bare(&etag) != hex(&md5) {
             let said = format!("its ETag is {etag:?}, not the MD5 of what was sent");
-            return Err(Failure { class: Class::BadBytes, said, unanswered: false });
+            return Err(Failure { class: FailureClass::BadBytes, said, unanswered: false });
         }
-        self.uploader.gate.grow();
+        self.uploader.concurrency.grow();
         Ok(etag)
     }
 
-    async fn complete(&self, upload: &str, etags: &BTreeMap<u32, String>) -> Result<End, BackupError> {
+    async fn complete(&self, upload: &str, etags: &BTreeMap<u32, String>) -> Result<End, ObjstoreError> {
         let (target, op) = (&self.uploader.target, Op::Complete { upload });
         let retries = target.retries();
         for tries in 1.. {
@@ -256,12 +256,14 @@ impl Sending<'_> {
                 Err(failure) => failure,
             };
             match failure.class {
-                Class::Busy | Class::Denied if tries <= retries.most => {
+                FailureClass::Busy | FailureClass::Denied if tries <= retries.most => {
                     self.events.retried(failure.class);
                     tokio::time::sleep(retries.wait(tries)).await;
                 }
                 // The reply to an earlier try may have been lost, or parts may have been.
-                Class::NoUpload | Class::NoObject | Class::BadBytes => return self.found(failure).await,
+                FailureClass::NoUpload | FailureClass::NoObject | FailureClass::BadBytes => {
+                    return self.found(failure).await;
+                }
                 _ => return Err(self.error(failure, &op)),
             }
         }
@@ -269,17 +271,17 @@ impl Sending<'_> {
     }
 
     /// Looks whether the object is there although its upload is not.
-    async fn found(&self, failure: Failure) -> Result<End, BackupError> {
+    async fn found(&self, failure: Failure) -> Result<End, ObjstoreError> {
         let etag = self.uploader.is_there(self.job, &self.reading).await?;
         Ok(etag.map_or(End::Lost(failure), End::Done))
     }
 
     /// The object must be there, with the right length and ETag.
-    pub(super) async fn check_object(&self) -> Result<(), BackupError> {
+    pub(super) async fn check_object(&self) -> Result<(), ObjstoreError> {
         if self.uploader.is_there(self.job, &self.reading).await?.is_some() {
             return Ok(());
         }
         let what = "the store does not have it with the length and ETag of what was sent".to_owned();
-        Err(BackupError::Mismatch { key: self.job.key.clone(), what })
+        Err(ObjstoreError::Mismatch { key: self.job.key.clone(), what })
     }
 }

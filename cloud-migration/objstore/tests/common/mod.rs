@@ -16,8 +16,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use flotilla_dump::Digest;
 use flotilla_objstore::{
-    Class, Credentials, Limits, Location, MigrationStore, Patience, Resume, Retries, ServerOptions, Started,
-    Target, UploadEvents, UploadJob, Uploader,
+    Credentials, FailureClass, Limits, Location, MigrationStore, RequestOptions, Resume, Retries,
+    ServerOptions, Started, Target, UploadEvents, UploadJob, Uploader,
 };
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -43,14 +43,14 @@ pub fn credentials(endpoint: &str) -> Credentials {
 }
 
 /// Quick enough for tests that make nothing hang.
-pub fn impatient() -> Patience {
+pub fn impatient() -> RequestOptions {
     let retries = Retries { most: 3, first: Duration::from_millis(20), longest: Duration::from_millis(100) };
-    Patience { idle: Duration::from_secs(60), retries }
+    RequestOptions { idle: Duration::from_secs(60), retries }
 }
 
-pub fn bucket(endpoint: &str, prefix: &str, patience: Patience) -> Target {
+pub fn bucket(endpoint: &str, prefix: &str, options: RequestOptions) -> Target {
     let location = Location { url: format!("s3://{BUCKET}/{prefix}"), ..Location::default() };
-    Target::with(&location, &credentials(endpoint), patience).unwrap()
+    Target::with(&location, &credentials(endpoint), options).unwrap()
 }
 
 /// Starts a migration store in front of a bucket. Answers its address.
@@ -61,7 +61,7 @@ pub async fn migration_store(endpoint: &str, url_life: Duration, token: Option<&
     }
     let options = ServerOptions {
         url_life,
-        patience: impatient(),
+        requests: impatient(),
         ..ServerOptions::new(format!("s3://{BUCKET}/store"))
     };
     let store = MigrationStore::new(&options, &keys).unwrap();
@@ -75,17 +75,17 @@ pub async fn open(mode: Mode, endpoint: &str) -> Target {
     open_with(mode, endpoint, impatient()).await
 }
 
-pub async fn open_with(mode: Mode, endpoint: &str, patience: Patience) -> Target {
+pub async fn open_with(mode: Mode, endpoint: &str, options: RequestOptions) -> Target {
     if mode == Mode::Bucket {
-        return bucket(endpoint, "dumps/one", patience);
+        return bucket(endpoint, "dumps/one", options);
     }
     let url = migration_store(endpoint, Duration::from_secs(60), None).await;
     let mut location = Location { url, ..Location::default() };
-    let unregistered = Target::with(&location, &Credentials::default(), patience).unwrap();
+    let unregistered = Target::with(&location, &Credentials::default(), options).unwrap();
     unregistered.check_writable().await.unwrap();
     location.external_id = unregistered.register().await.unwrap();
     assert!(location.external_id.is_some());
-    Target::with(&location, &Credentials::default(), patience).unwrap()
+    Target::with(&location, &Credentials::default(), options).unwrap()
 }
 
 /// Bytes that do not repeat from part to part.
@@ -126,7 +126,7 @@ pub struct Record {
     /// The order in which parts ended.
     pub order: Mutex<Vec<u32>>,
     pub sent: AtomicU64,
-    pub retries: Mutex<Vec<Class>>,
+    pub retries: Mutex<Vec<FailureClass>>,
     pub most_in_flight: AtomicUsize,
     /// Refuses to record uploads.
     pub refuses: bool,
@@ -152,7 +152,7 @@ impl UploadEvents for Record {
         self.sent.fetch_add(bytes, Ordering::SeqCst);
     }
 
-    fn retried(&self, class: Class) {
+    fn retried(&self, class: FailureClass) {
         self.retries.lock().push(class);
     }
 

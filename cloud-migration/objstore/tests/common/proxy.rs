@@ -217,8 +217,8 @@ impl Shared {
     async fn forward(&self, request: Request<Incoming>, flip: bool) -> Option<Reply> {
         let (parts, body) = request.into_parts();
         let url = format!("{}{}", self.upstream, parts.uri);
-        let pieces = body.into_data_stream().map(move |piece| {
-            piece.map(|bytes| {
+        let chunks = body.into_data_stream().map(move |chunk| {
+            chunk.map(|bytes| {
                 let mut bytes = bytes.to_vec();
                 if flip && let Some(byte) = bytes.first_mut() {
                     *byte ^= 1;
@@ -228,12 +228,12 @@ impl Shared {
         });
         // The Host header goes along: it is signed.
         let sending = self.client.request(parts.method, url).headers(parts.headers);
-        let reply = sending.body(reqwest::Body::wrap_stream(pieces)).send().await.ok()?;
+        let reply = sending.body(reqwest::Body::wrap_stream(chunks)).send().await.ok()?;
         let mut out = Response::builder().status(reply.status());
         for (name, value) in reply.headers() {
             out = out.header(name, value);
         }
-        let frames = reply.bytes_stream().map(|piece| piece.map(Frame::data).map_err(std::io::Error::other));
+        let frames = reply.bytes_stream().map(|chunk| chunk.map(Frame::data).map_err(std::io::Error::other));
         Some(out.body(BodyExt::boxed(StreamBody::new(frames))).unwrap())
     }
 
@@ -247,11 +247,11 @@ impl Shared {
 }
 
 async fn swallow(request: Request<Incoming>, most: usize) {
-    let mut pieces = request.into_body().into_data_stream();
+    let mut chunks = request.into_body().into_data_stream();
     let mut bytes = 0;
     while bytes < most
-        && let Some(Ok(piece)) = pieces.next().await
+        && let Some(Ok(chunk)) = chunks.next().await
     {
-        bytes += piece.len();
+        bytes += chunk.len();
     }
 }

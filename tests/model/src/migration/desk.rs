@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_cloud_migration::book::ClusterGroup;
-use flotilla_cloud_migration::{Book, Cluster, File, Part, Record};
+use flotilla_cloud_migration::store::ClusterGroup;
+use flotilla_cloud_migration::{Cluster, File, JobStore, Part, Record};
 use flotilla_types::EngineError;
 
 use super::GROUPS;
@@ -56,7 +56,7 @@ impl Desk {
     }
 }
 
-impl Book for Desk {
+impl JobStore for Desk {
     fn records(&self) -> &BTreeMap<u64, Record> {
         &self.records
     }

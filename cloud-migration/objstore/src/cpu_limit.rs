@@ -1,33 +1,34 @@
-//! Work that keeps a processor busy takes turns. A dump has dozens of files, and a thread for each would leave the rest of the node, its
-//! heartbeats and its clients, waiting behind them.
+//! A process-wide semaphore for CPU-bound work such as compressing and hashing dump files.
+//!
+//! A dump has dozens of files. With a thread for each, heartbeats and client requests would wait for a CPU.
 
 use std::sync::LazyLock;
 
 use parking_lot::{Condvar, Mutex};
 
-/// Half of the processors. Asked once: the answer stands in files of the system, and there are many short turns.
+/// Half of the CPUs. The number is cached because finding it reads cgroup files.
 static MOST: LazyLock<usize> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, |all| (all.get() / 2).max(1)));
 static BUSY: Mutex<usize> = Mutex::new(0);
 static FREE: Condvar = Condvar::new();
 
-struct Turn;
+struct Permit;
 
-impl Drop for Turn {
+impl Drop for Permit {
     fn drop(&mut self) {
         *BUSY.lock() -= 1;
         FREE.notify_one();
     }
 }
 
-/// Does some work, once fewer than half of the processors do such work for this process. To be called on a thread that may wait, for work that
-/// waits for nothing but the disk.
-pub fn in_turn<T>(work: impl FnOnce() -> T) -> T {
+/// Runs `work` once fewer than half of the CPUs are running such work. It blocks the calling thread, so call it
+/// from a blocking thread, and let `work` wait for nothing but the disk.
+pub fn with_cpu_permit<T>(work: impl FnOnce() -> T) -> T {
     let mut busy = BUSY.lock();
     FREE.wait_while(&mut busy, |busy| *busy >= *MOST);
     *busy += 1;
     drop(busy);
-    let _turn = Turn;
+    let _permit = Permit;
     work()
 }
 
@@ -46,7 +47,7 @@ mod tests {
             std::thread::sleep(Duration::from_millis(1));
             now.fetch_sub(1, Ordering::SeqCst);
         };
-        std::thread::scope(|scope| (0..32).for_each(|_| drop(scope.spawn(|| in_turn(work)))));
+        std::thread::scope(|scope| (0..32).for_each(|_| drop(scope.spawn(|| with_cpu_permit(work)))));
         assert!((1..=*MOST).contains(&most.load(Ordering::SeqCst)), "{most:?} at a time, {} may", *MOST);
     }
 }

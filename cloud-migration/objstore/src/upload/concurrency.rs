@@ -1,4 +1,6 @@
-//! How many requests with data run at a time: fewer when the store is busy, more again when it is not.
+//! Adaptive concurrency for upload requests (additive increase, multiplicative decrease).
+//!
+//! The limit halves when the object store is overloaded and grows by one after a full window of successes.
 
 use std::sync::Arc;
 
@@ -7,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Lets a bounded number of requests through. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Gate {
+pub struct ConcurrencyLimit {
     permits: Arc<Semaphore>,
     state: Arc<Mutex<State>>,
 }
@@ -25,12 +27,12 @@ struct State {
 }
 
 /// A request that was let through.
-pub struct Passage {
+pub struct Permit {
     permit: Option<OwnedSemaphorePermit>,
-    gate: Gate,
+    concurrency: ConcurrencyLimit,
 }
 
-impl Gate {
+impl ConcurrencyLimit {
     /// At most so many at a time, and at least one.
     pub fn new(most: usize) -> Self {
         let most = most.max(1);
@@ -39,10 +41,10 @@ impl Gate {
     }
 
     /// Waits for a place.
-    pub async fn pass(&self) -> Passage {
+    pub async fn acquire(&self) -> Permit {
         // The semaphore is never closed; were it, nothing would be bounded and nothing would wait.
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
-        Passage { permit, gate: self.clone() }
+        Permit { permit, concurrency: self.clone() }
     }
 
     /// The store is busy: half as many from now on.
@@ -77,9 +79,9 @@ impl Gate {
     }
 }
 
-impl Drop for Passage {
+impl Drop for Permit {
     fn drop(&mut self) {
-        let mut state = self.gate.state.lock();
+        let mut state = self.concurrency.state.lock();
         if state.owed > 0
             && let Some(permit) = self.permit.take()
         {
@@ -94,37 +96,37 @@ mod tests {
     use super::*;
     use futures::FutureExt;
 
-    fn fill(gate: &Gate) -> Vec<Passage> {
-        std::iter::from_fn(|| gate.pass().now_or_never()).collect()
+    fn fill(concurrency: &ConcurrencyLimit) -> Vec<Permit> {
+        std::iter::from_fn(|| concurrency.acquire().now_or_never()).collect()
     }
 
     #[tokio::test]
     async fn it_shrinks_under_load_and_grows_back() {
-        let gate = Gate::new(8);
-        let inside = fill(&gate);
+        let concurrency = ConcurrencyLimit::new(8);
+        let inside = fill(&concurrency);
         assert_eq!(inside.len(), 8);
-        gate.shrink();
-        gate.shrink();
-        assert_eq!(gate.limit(), 2);
+        concurrency.shrink();
+        concurrency.shrink();
+        assert_eq!(concurrency.limit(), 2);
         drop(inside);
-        assert_eq!(fill(&gate).len(), 2, "those inside when it shrank were not forgotten");
-        gate.shrink();
-        gate.shrink();
-        gate.shrink();
-        assert_eq!((gate.limit(), fill(&gate).len()), (1, 1));
-        (0..100).for_each(|_| gate.grow());
-        assert_eq!((gate.limit(), fill(&gate).len()), (8, 8));
+        assert_eq!(fill(&concurrency).len(), 2, "those inside when it shrank were not forgotten");
+        concurrency.shrink();
+        concurrency.shrink();
+        concurrency.shrink();
+        assert_eq!((concurrency.limit(), fill(&concurrency).len()), (1, 1));
+        (0..100).for_each(|_| concurrency.grow());
+        assert_eq!((concurrency.limit(), fill(&concurrency).len()), (8, 8));
     }
 
     #[tokio::test]
     async fn permits_that_are_owed_are_kept_when_it_grows_first() {
-        let gate = Gate::new(4);
-        let inside = fill(&gate);
-        gate.shrink();
-        gate.grow();
-        gate.grow();
-        assert_eq!(gate.limit(), 3);
+        let concurrency = ConcurrencyLimit::new(4);
+        let inside = fill(&concurrency);
+        concurrency.shrink();
+        concurrency.grow();
+        concurrency.grow();
+        assert_eq!(concurrency.limit(), 3);
         drop(inside);
-        assert_eq!(fill(&gate).len(), 3);
+        assert_eq!(fill(&concurrency).len(), 3);
     }
 }

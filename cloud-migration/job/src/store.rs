@@ -1,4 +1,4 @@
-//! Where migrations are kept: the controller's rows in production, a map in the tests here.
+//! The storage interface of the job's state machine. The shard controller implements it on its replicated state.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::record::Record;
 use crate::restoring::Restoring;
 
 /// What commands are judged against, and where their effects go.
-pub trait Book {
+pub trait JobStore {
     /// Every migration, by id.
     fn records(&self) -> &BTreeMap<u64, Record>;
 
@@ -43,7 +43,7 @@ pub trait Book {
     /// The cluster at this moment.
     fn cluster(&self) -> Cluster;
 
-    /// The latest restore into this cluster. A book need not keep any.
+    /// The latest restore into this cluster. A store need not keep any.
     fn restoring(&self) -> Option<&Restoring> {
         None
     }

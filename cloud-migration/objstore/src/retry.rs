@@ -1,16 +1,16 @@
-//! What an answer means for whoever sent the request: the one table of what is tried again, and how.
+//! Classifies failed requests and decides how long to wait before a retry.
 
 use std::time::Duration;
 
+use flotilla_env::{Backoff, ThreadRandom};
 use http::StatusCode;
-use rand::Rng;
 
-use crate::error::BackupError;
+use crate::error::ObjstoreError;
 use crate::xml::{StoreError, read_refusal};
 
 /// The kinds of failure, by what helps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Class {
+pub enum FailureClass {
     /// 429, 500 and above, time-outs, resets: wait, and ask for less at a time.
     Busy,
     /// 401, 403: the URL may have expired; a new one may do.
@@ -37,7 +37,7 @@ pub enum Class {
 #[derive(Clone, Debug)]
 pub struct Failure {
     /// What helps.
-    pub class: Class,
+    pub class: FailureClass,
     /// What the store said, or what happened; no secret is in it.
     pub said: String,
     /// Whether no whole answer came: the store may or may not have done what it was asked.
@@ -47,7 +47,7 @@ pub struct Failure {
 impl Failure {
     /// No whole answer came.
     pub fn unanswered(what: impl Into<String>) -> Self {
-        Self { class: Class::Busy, said: what.into(), unanswered: true }
+        Self { class: FailureClass::Busy, said: what.into(), unanswered: true }
     }
 
     /// The store answered with this; `create_only`: the request was not to overwrite anything.
@@ -59,59 +59,59 @@ impl Failure {
     /// A success that carries an error in its body.
     pub fn in_success(error: &StoreError) -> Self {
         let class = match &error.code[..] {
-            "NoSuchUpload" => Class::NoUpload,
-            "InvalidPart" | "InvalidPartOrder" | "BadDigest" => Class::BadBytes,
-            "AccessDenied" => Class::Denied,
-            _ => Class::Busy,
+            "NoSuchUpload" => FailureClass::NoUpload,
+            "InvalidPart" | "InvalidPartOrder" | "BadDigest" => FailureClass::BadBytes,
+            "AccessDenied" => FailureClass::Denied,
+            _ => FailureClass::Busy,
         };
         Self { class, said: said(StatusCode::OK, error), unanswered: false }
     }
 
     /// The error that is left when nothing helped.
-    pub fn into_error(self, doing: &str, key: &str, host: &str) -> BackupError {
+    pub fn into_error(self, doing: &str, key: &str, host: &str) -> ObjstoreError {
         let (doing, key, said) = (doing.to_owned(), key.to_owned(), self.said);
         match self.class {
-            Class::Busy if self.unanswered => {
-                BackupError::Unreachable { doing, host: host.to_owned(), what: said }
+            FailureClass::Busy if self.unanswered => {
+                ObjstoreError::Unreachable { doing, host: host.to_owned(), what: said }
             }
-            Class::Busy => BackupError::Busy { doing, said },
-            Class::Denied => BackupError::Denied { doing, said },
-            Class::BadBytes => BackupError::Mismatch {
+            FailureClass::Busy => ObjstoreError::Busy { doing, said },
+            FailureClass::Denied => ObjstoreError::Denied { doing, said },
+            FailureClass::BadBytes => ObjstoreError::Mismatch {
                 key,
                 what: format!("the store got other bytes than were sent ({said})"),
             },
-            Class::NoUpload => {
-                BackupError::Mismatch { key, what: format!("the upload is gone at the store ({said})") }
+            FailureClass::NoUpload => {
+                ObjstoreError::Mismatch { key, what: format!("the upload is gone at the store ({said})") }
             }
-            Class::NoObject => BackupError::NotFound { key },
-            Class::NoBucket => BackupError::NoBucket { doing, said },
-            Class::Exists => BackupError::Exists { key },
-            class @ (Class::Unknown | Class::Sealed | Class::Refused) => {
-                BackupError::Refused { doing, said, class }
+            FailureClass::NoObject => ObjstoreError::NotFound { key },
+            FailureClass::NoBucket => ObjstoreError::NoBucket { doing, said },
+            FailureClass::Exists => ObjstoreError::Exists { key },
+            class @ (FailureClass::Unknown | FailureClass::Sealed | FailureClass::Refused) => {
+                ObjstoreError::Refused { doing, said, class }
             }
         }
     }
 }
 
-fn class(status: StatusCode, code: &str, create_only: bool) -> Class {
+fn class(status: StatusCode, code: &str, create_only: bool) -> FailureClass {
     match (status.as_u16(), code) {
-        (501, _) => Class::Unknown,
+        (501, _) => FailureClass::Unknown,
         // A migration store whose own keys are refused.
-        (502, "StoreDenied") => Class::Denied,
-        (408 | 429 | 500.., _) | (_, "SlowDown" | "RequestTimeout") => Class::Busy,
-        (409 | 412, _) if create_only => Class::Exists,
+        (502, "StoreDenied") => FailureClass::Denied,
+        (408 | 429 | 500.., _) | (_, "SlowDown" | "RequestTimeout") => FailureClass::Busy,
+        (409 | 412, _) if create_only => FailureClass::Exists,
         (412, _)
         | (
             400,
             "BadDigest" | "InvalidDigest" | "IncompleteBody" | "XAmzContentSHA256Mismatch" | "InvalidPart",
-        ) => Class::BadBytes,
-        (400, "ExpiredToken" | "RequestExpired") | (401 | 403, _) => Class::Denied,
-        (404, "NoSuchUpload") => Class::NoUpload,
-        (404, "NoSuchBucket") => Class::NoBucket,
-        (404, _) => Class::NoObject,
-        (409, "OperationAborted") => Class::Busy,
-        (409, "Sealed") => Class::Sealed,
-        _ => Class::Refused,
+        ) => FailureClass::BadBytes,
+        (400, "ExpiredToken" | "RequestExpired") | (401 | 403, _) => FailureClass::Denied,
+        (404, "NoSuchUpload") => FailureClass::NoUpload,
+        (404, "NoSuchBucket") => FailureClass::NoBucket,
+        (404, _) => FailureClass::NoObject,
+        (409, "OperationAborted") => FailureClass::Busy,
+        (409, "Sealed") => FailureClass::Sealed,
+        _ => FailureClass::Refused,
     }
 }
 
@@ -130,25 +130,23 @@ fn said(status: StatusCode, error: &StoreError) -> String {
 pub struct Retries {
     /// How many times after the first.
     pub most: u32,
-    /// The first wait; each further one is three times as long.
+    /// The upper bound of the first delay. It doubles with each retry.
     pub first: Duration,
     /// No wait is longer.
     pub longest: Duration,
 }
 
 impl Default for Retries {
-    // 1, 3 and 9 seconds or so: a store that restarts is back by then.
+    // The three delays add up to 13 s on average, which is enough for an object store to restart.
     fn default() -> Self {
-        Self { most: 3, first: Duration::from_secs(1), longest: Duration::from_secs(30) }
+        Self { most: 3, first: Duration::from_millis(2500), longest: Duration::from_secs(30) }
     }
 }
 
 impl Retries {
-    /// How long to wait before try `number` (from 1), with half of it left to chance so that many do not come back at once.
-    pub fn wait(&self, number: u32) -> Duration {
-        let whole =
-            self.first.saturating_mul(3_u32.saturating_pow(number.saturating_sub(1))).min(self.longest);
-        whole.mul_f64(rand::rng().random_range(0.75..1.25))
+    /// Returns the delay, with jitter, after `failures` consecutive failures.
+    pub(crate) fn wait(&self, failures: u32) -> Duration {
+        Backoff::new(self.first, self.longest).delay_after(failures, &ThreadRandom)
     }
 }
 
@@ -163,23 +161,23 @@ mod tests {
             Failure::of(StatusCode::from_u16(status).unwrap(), body.as_bytes(), create_only).class
         };
         let cases = [
-            (503, "SlowDown", false, Class::Busy),
-            (500, "InternalError", false, Class::Busy),
-            (429, "", false, Class::Busy),
-            (400, "RequestTimeout", false, Class::Busy),
-            (403, "AccessDenied", false, Class::Denied),
-            (400, "ExpiredToken", false, Class::Denied),
-            (412, "PreconditionFailed", false, Class::BadBytes),
-            (412, "PreconditionFailed", true, Class::Exists),
-            (409, "ConditionalRequestConflict", true, Class::Exists),
-            (409, "Sealed", false, Class::Sealed),
-            (400, "BadDigest", false, Class::BadBytes),
-            (404, "NoSuchUpload", false, Class::NoUpload),
-            (404, "NoSuchBucket", false, Class::NoBucket),
-            (404, "NoSuchKey", false, Class::NoObject),
-            (400, "EntityTooSmall", false, Class::Refused),
-            (301, "PermanentRedirect", false, Class::Refused),
-            (501, "NotImplemented", false, Class::Unknown),
+            (503, "SlowDown", false, FailureClass::Busy),
+            (500, "InternalError", false, FailureClass::Busy),
+            (429, "", false, FailureClass::Busy),
+            (400, "RequestTimeout", false, FailureClass::Busy),
+            (403, "AccessDenied", false, FailureClass::Denied),
+            (400, "ExpiredToken", false, FailureClass::Denied),
+            (412, "PreconditionFailed", false, FailureClass::BadBytes),
+            (412, "PreconditionFailed", true, FailureClass::Exists),
+            (409, "ConditionalRequestConflict", true, FailureClass::Exists),
+            (409, "Sealed", false, FailureClass::Sealed),
+            (400, "BadDigest", false, FailureClass::BadBytes),
+            (404, "NoSuchUpload", false, FailureClass::NoUpload),
+            (404, "NoSuchBucket", false, FailureClass::NoBucket),
+            (404, "NoSuchKey", false, FailureClass::NoObject),
+            (400, "EntityTooSmall", false, FailureClass::Refused),
+            (301, "PermanentRedirect", false, FailureClass::Refused),
+            (501, "NotImplemented", false, FailureClass::Unknown),
         ];
         for (status, code, create_only, expected) in cases {
             assert_eq!(of(status, code, create_only), expected, "{status} {code}");
@@ -197,9 +195,9 @@ mod tests {
     fn waits_grow_and_differ() {
         let retries =
             Retries { most: 3, first: Duration::from_millis(100), longest: Duration::from_millis(500) };
-        for (number, whole) in [(1, 100), (2, 300), (3, 500), (9, 500)] {
+        for (number, whole) in [(1, 100), (2, 200), (3, 400), (9, 500)] {
             let waits: Vec<u128> = (0..50).map(|_| retries.wait(number).as_millis()).collect();
-            assert!(waits.iter().all(|wait| (whole * 3 / 4 - 1..=whole * 5 / 4).contains(wait)), "{waits:?}");
+            assert!(waits.iter().all(|wait| (whole / 2..=whole).contains(wait)), "{waits:?}");
             assert!(waits.iter().any(|wait| *wait != waits[0]), "no chance in {waits:?}");
         }
     }
