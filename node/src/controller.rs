@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Environment;
+use flotilla_env::leader::{Miss, find_leader};
 use flotilla_env::net::{GrpcService, Lane};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
-    AdminResponse, Beat, BeatRequest, BeatResponse, Directory, GetCareRequest, HandOverRequest,
-    HandOverResponse, Leader, Placed, PlacedRequest, QueryRequest, QueryResponse, Register, RegisterRequest,
-    Report, ReportLoadsRequest, ReportRequest, Response, ShardConfig, WatchConfigRequest,
-    WatchConfigResponse,
+    AdminResponse, Beat, BeatRequest, Directory, GetCareRequest, HandOverRequest, HandOverResponse, Leader,
+    Placed, PlacedRequest, QueryRequest, QueryResponse, Register, RegisterRequest, Report,
+    ReportLoadsRequest, ReportRequest, Response, ShardConfig, WatchConfigRequest, WatchConfigResponse,
 };
 use flotilla_proto::identity::stamp;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
@@ -97,29 +97,12 @@ impl ControllerClient {
 
     /// Tells the controller's leader, wherever it is, that this node is alive.
     pub async fn beat(&self, beat: &Beat) -> Result<(), Status> {
-        let mut queue = self.addresses();
-        let mut tried: Vec<String> = Vec::new();
-        let mut last = Status::unavailable("the controller has no leader");
-        while let Some(address) = take_first(&mut queue) {
-            if tried.contains(&address) {
-                continue;
-            }
-            tried.push(address.clone());
-            let mut grpc = self.grpc(&address)?;
-            let request = stamp(BeatRequest { beat: Some(beat.clone()) }, Some(self.cluster));
-            match within(grpc.beat(request)).await.map(tonic::Response::into_inner) {
-                Ok(BeatResponse { leader: None }) => {
-                    *self.leader.lock() = Some(address);
-                    return Ok(());
-                }
-                Ok(BeatResponse { leader: Some(leader) }) if !leader.address.is_empty() => {
-                    queue.insert(0, leader.address);
-                }
-                Ok(_) => {}
-                Err(status) => last = status,
-            }
-        }
-        Err(last)
+        self.call_leader(|mut grpc, cluster| async move {
+            let request = BeatRequest { beat: Some(beat.clone()) };
+            let response = grpc.beat(stamp(request, Some(cluster))).await?.into_inner();
+            Ok(response.leader.map_or(Ok(()), Err))
+        })
+        .await
     }
 
     /// Asks the node at an address to hand over a group that it leads.
@@ -139,23 +122,12 @@ impl ControllerClient {
     }
 
     /// Tells the controller's leader what a group's shards hold and do.
-    pub async fn report_loads(&self, request: ReportLoadsRequest) -> Result<(), Status> {
-        let mut queue = self.addresses();
-        let mut tried: Vec<String> = Vec::new();
-        while let Some(address) = take_first(&mut queue) {
-            if tried.contains(&address) {
-                continue;
-            }
-            let mut grpc = self.grpc(&address)?;
-            let answer = within(grpc.report_loads(stamp(request.clone(), Some(self.cluster)))).await;
-            tried.push(address);
-            match answer.map(|answer| answer.into_inner().leader) {
-                Ok(None) => return Ok(()),
-                Ok(Some(leader)) if !leader.address.is_empty() => queue.insert(0, leader.address),
-                Ok(Some(_)) | Err(_) => {}
-            }
-        }
-        Err(Status::unavailable("the controller has no leader that answers"))
+    pub async fn report_loads(&self, request: &ReportLoadsRequest) -> Result<(), Status> {
+        self.call_leader(|mut grpc, cluster| async move {
+            let response = grpc.report_loads(stamp(request.clone(), Some(cluster))).await?.into_inner();
+            Ok(response.leader.map_or(Ok(()), Err))
+        })
+        .await
     }
 
     /// A configuration by number, from any controller replica that has it, with a directory that is at least as new.
@@ -207,43 +179,53 @@ impl ControllerClient {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    // Tries each address once, and the leader that one of them names.
+    /// Sends a command to the leader of the controller.
     async fn admin<F, Fut>(&self, call: F) -> Result<Response, Status>
     where
         F: Fn(Grpc, ClusterId) -> Fut,
         Fut: Future<Output = Result<tonic::Response<AdminResponse>, Status>>,
     {
-        let mut last = Status::unavailable("no controller address is known");
-        let mut queue = self.addresses();
-        let mut tried: Vec<String> = Vec::new();
-        while let Some(address) = take_first(&mut queue) {
-            if tried.contains(&address) {
-                continue;
-            }
-            tried.push(address.clone());
-            match within(call(self.grpc(&address)?, self.cluster)).await.map(tonic::Response::into_inner) {
-                Ok(AdminResponse { response: Some(response), .. }) => {
-                    *self.leader.lock() = Some(address);
-                    return Ok(response);
+        let result = self.call_leader(|grpc, cluster| {
+            let response = call(grpc, cluster);
+            async move {
+                match response.await?.into_inner() {
+                    AdminResponse { response: Some(response), .. } => Ok(Ok(response)),
+                    AdminResponse { leader: Some(leader), .. } => Ok(Err(leader)),
+                    _ => Err(Status::internal("the controller sent neither a response nor a redirect")),
                 }
-                Ok(AdminResponse { leader, .. }) => {
-                    last = Status::unavailable("the controller has no leader yet");
-                    if let Some(Leader { address, .. }) = leader.filter(|leader| !leader.address.is_empty()) {
-                        queue.insert(0, address);
-                    }
-                }
-                // A controller of another cluster says more than one that is down.
-                Err(status) if last.code() != tonic::Code::FailedPrecondition => last = status,
-                Err(_) => {}
             }
-        }
-        *self.leader.lock() = None;
-        Err(last)
+        });
+        result.await.inspect_err(|_| *self.leader.lock() = None)
+    }
+
+    /// Finds the leader and remembers its address. `call` returns the answer, or the redirect of a follower.
+    async fn call_leader<T, F, Fut>(&self, call: F) -> Result<T, Status>
+    where
+        F: Fn(Grpc, ClusterId) -> Fut,
+        Fut: Future<Output = Result<Result<T, Leader>, Status>>,
+    {
+        let call = &call;
+        let failed = |status| Miss::new(Some(status));
+        let attempt = |address: String| async move {
+            let grpc = self.grpc(&address).map_err(failed)?;
+            let answer = within(call(grpc, self.cluster)).await.map_err(failed)?;
+            answer.map_err(|leader| Miss::redirect(None, &leader.address))
+        };
+        let (address, answer) = find_leader(self.addresses(), attempt).await.map_err(summarize)?;
+        *self.leader.lock() = Some(address);
+        Ok(answer)
     }
 }
 
-fn take_first(queue: &mut Vec<String>) -> Option<String> {
-    if queue.is_empty() { None } else { Some(queue.remove(0)) }
+/// Picks the error to report from those of all attempts. `None` stands for a redirect.
+fn summarize(errors: Vec<Option<Status>>) -> Status {
+    let none_known = Status::unavailable("no controller address is known");
+    errors.into_iter().fold(none_known, |last, error| match error {
+        None => Status::unavailable("the controller has no leader yet"),
+        // "Wrong cluster" tells the operator more than a controller that is down.
+        Some(_) if last.code() == tonic::Code::FailedPrecondition => last,
+        Some(status) => status,
+    })
 }
 
 async fn within<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use flotilla_env::Environment;
 use flotilla_env::failpoints::site;
+use flotilla_env::leader::{Miss, find_leader};
 use flotilla_env::net::{GrpcService, Lane};
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
 use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse};
@@ -238,41 +239,63 @@ impl Peers {
         F: Fn(Peer) -> Fut,
         Fut: Future<Output = Result<T, Status>>,
     {
-        let mut queue = self.addresses(gid, config);
-        let mut tried: Vec<String> = Vec::new();
+        let (limit, call) = (self.patience(gid), &call);
+        let attempt = |address: String| async move {
+            let answer = self.attempt(gid, &address, limit, call).await;
+            answer.inspect_err(|_| drop(self.favourites.lock().remove(&gid)))
+        };
+        let errors = match find_leader(self.addresses(gid, config), attempt).await {
+            Ok((address, answer)) => {
+                self.favourites.lock().insert(gid, address);
+                self.note(gid, false);
+                return Ok(answer);
+            }
+            Err(errors) => errors,
+        };
+        self.note(gid, errors.iter().any(|(kind, _)| *kind == MissKind::Timeout));
         let (mut failures, mut otherwise) = (Vec::new(), format!("no replica of group {gid} is known"));
-        let (patience, mut timed_out) = (self.patience(gid), false);
-        while !queue.is_empty() {
-            let address = queue.remove(0);
-            if tried.contains(&address) {
-                continue;
+        for (kind, message) in errors {
+            match kind {
+                MissKind::Redirect => otherwise = message,
+                MissKind::Timeout | MissKind::Other => failures.push(message),
             }
-            tried.push(address.clone());
-            let patience = self.env.faults.choose(site::EARLY_PEER_TIMEOUT, patience, EARLY_TIMEOUT);
-            match timeout(patience, call(self.peer(&address)?)).await {
-                Ok(Ok(answer)) if !answer.wrong_place() => {
-                    self.favourites.lock().insert(gid, address);
-                    self.note(gid, false);
-                    return Ok(answer);
-                }
-                Ok(Ok(answer)) => {
-                    let words = format!("group {gid} at {address} is not ready: {}", answer.parts().2);
-                    match answer.parts().0 {
-                        Code::WrongLeader => otherwise = words,
-                        _ => failures.push(words),
-                    }
-                    queue.splice(0..0, answer.leader_address());
-                }
-                Ok(Err(status)) => failures.push(format!("group {gid} at {address}: {}", status.message())),
-                Err(_) => {
-                    timed_out = true;
-                    failures
-                        .push(format!("group {gid} at {address}: no answer within {} s", patience.as_secs()));
-                }
-            }
-            self.favourites.lock().remove(&gid);
         }
-        self.note(gid, timed_out);
         Err(Failure(if failures.is_empty() { otherwise } else { failures.join("; ") }))
     }
+
+    async fn attempt<T, F, Fut>(
+        &self,
+        gid: GroupId,
+        address: &str,
+        limit: Duration,
+        call: &F,
+    ) -> Result<T, Miss<String, (MissKind, String)>>
+    where
+        T: Asked,
+        F: Fn(Peer) -> Fut,
+        Fut: Future<Output = Result<T, Status>>,
+    {
+        let miss = |kind, why: &str| Miss::new((kind, format!("group {gid} at {address}: {why}")));
+        let limit = self.env.faults.choose(site::EARLY_PEER_TIMEOUT, limit, EARLY_TIMEOUT);
+        let peer = self.peer(address).map_err(|failure| miss(MissKind::Other, &failure.0))?;
+        match timeout(limit, call(peer)).await {
+            Ok(Ok(answer)) if !answer.wrong_place() => Ok(answer),
+            Ok(Ok(answer)) => {
+                let (code, _, message) = answer.parts();
+                let kind = if code == Code::WrongLeader { MissKind::Redirect } else { MissKind::Other };
+                let message = format!("group {gid} at {address} is not ready: {message}");
+                Err(Miss { error: (kind, message), hint: answer.leader_address() })
+            }
+            Ok(Err(status)) => Err(miss(MissKind::Other, status.message())),
+            Err(_) => Err(miss(MissKind::Timeout, &format!("no answer within {} s", limit.as_secs()))),
+        }
+    }
+}
+
+/// How an attempt failed.
+#[derive(PartialEq, Eq)]
+enum MissKind {
+    Redirect,
+    Timeout,
+    Other,
 }

@@ -58,6 +58,23 @@ pub mod migration_v1 {
         Ack, Compensation, Dumped, Event, Failure, File, Freeze, FreezeUntil, Group, Options, Owner, Part,
         Record, Stage, State, Target, Totals, Undo, Upload,
     };
+
+    /// A response that a node which does not lead the controller answers with a redirect.
+    pub trait Redirect {
+        /// Returns the redirect, or `None` if the response is the answer.
+        fn redirect(&self) -> Option<&Elsewhere>;
+    }
+
+    macro_rules! redirect {
+        ($($message:ty),*) => {$(
+            impl Redirect for $message {
+                fn redirect(&self) -> Option<&Elsewhere> {
+                    self.elsewhere.as_ref()
+                }
+            }
+        )*};
+    }
+    redirect!(ChangeResponse, FilesResponse, GetResponse, ListResponse, PartsResponse, PreflightResponse);
 }
 
 /// The descriptors of every service, for gRPC reflection.

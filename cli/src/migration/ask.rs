@@ -5,11 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flotilla_env::Environment;
+use flotilla_env::leader::{Miss, find_leader};
 use flotilla_env::net::{GrpcService, Lane};
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
-use flotilla_proto::migration_v1::{
-    ChangeResponse, Elsewhere, GetResponse, ListResponse, PreflightResponse, Verdict,
-};
+use flotilla_proto::migration_v1::{ChangeResponse, Redirect, Verdict};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use tonic::{Response, Status};
 
@@ -20,26 +19,10 @@ use crate::{duration, exit};
 const ATTEMPT_MAX: Duration = Duration::from_secs(30);
 /// Between two rounds over the nodes.
 const PAUSE: Duration = Duration::from_millis(150);
+const NO_LEADER: &str = "the controller has no leader at the moment";
 
 /// A generated client.
 pub type Grpc = MigrationServiceClient<GrpcService>;
-
-/// An answer that may say "ask somebody else".
-pub trait Answer {
-    /// Who leads, if it was not the one asked.
-    fn elsewhere(&self) -> Option<&Elsewhere>;
-}
-
-macro_rules! answers {
-    ($($message:ty),*) => {$(
-        impl Answer for $message {
-            fn elsewhere(&self) -> Option<&Elsewhere> {
-                self.elsewhere.as_ref()
-            }
-        }
-    )*};
-}
-answers!(ChangeResponse, GetResponse, ListResponse, PreflightResponse);
 
 /// Asks until somebody answers in the controller's name, or the deadline has passed.
 pub struct Asker {
@@ -73,35 +56,29 @@ impl Asker {
         Ok(grpc.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Every node once a round, the one that another names at once.
+    /// Calls the leader of the controller, and searches for it again until the timeout.
     pub async fn ask<T, F, Fut>(&self, call: F) -> Result<T>
     where
-        T: Answer,
+        T: Redirect,
         F: Fn(Grpc) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + self.timeout;
-        let mut last = String::new();
+        let call = &call;
+        let attempt = |address: String| async move {
+            let limit = deadline.saturating_duration_since(Instant::now()).min(ATTEMPT_MAX);
+            let answer = self.attempt(&address, call, limit).await;
+            let answer = answer.map_err(|why| Miss::new(Some(format!("{address}: {why}"))))?;
+            let Some(leader) = answer.redirect() else { return Ok(answer) };
+            // If there is a leader, the attempt to reach it has the more useful error.
+            let error = leader.address.is_empty().then(|| NO_LEADER.to_owned());
+            Err(Miss::redirect(error, &leader.address))
+        };
+        let mut last = NO_LEADER.to_owned();
         loop {
-            let mut queue = self.endpoints.clone();
-            let mut tried: Vec<String> = Vec::new();
-            while !queue.is_empty() {
-                let address = queue.remove(0);
-                if tried.contains(&address) {
-                    continue;
-                }
-                tried.push(address.clone());
-                let patience = deadline.saturating_duration_since(Instant::now()).min(ATTEMPT_MAX);
-                match self.attempt(&address, &call, patience).await {
-                    Ok(answer) => match answer.elsewhere() {
-                        None => return Ok(answer),
-                        Some(Elsewhere { address, .. }) if !address.is_empty() => {
-                            queue.insert(0, address.clone())
-                        }
-                        Some(_) => "the controller has no leader at the moment".clone_into(&mut last),
-                    },
-                    Err(why) => last = format!("{address}: {why}"),
-                }
+            match find_leader(self.endpoints.clone(), attempt).await {
+                Ok((_, answer)) => return Ok(answer),
+                Err(errors) => last = errors.into_iter().flatten().next_back().unwrap_or(last),
             }
             if Instant::now() + PAUSE >= deadline {
                 let waited = duration::shown(self.timeout);

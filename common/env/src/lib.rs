@@ -9,6 +9,7 @@
 mod accept;
 mod backoff;
 pub mod failpoints;
+pub mod leader;
 pub mod net;
 pub mod process;
 mod rate_limiter;

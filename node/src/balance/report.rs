@@ -33,7 +33,7 @@ pub async fn report(replicas: Replicas) {
             node.loads.lead(&led.iter().flat_map(|(_, shards)| shards).map(|shard| shard.shard).collect());
             for report in reports {
                 // Whoever does not hear it now hears the next one.
-                drop(node.controller.report_loads(report).await);
+                drop(node.controller.report_loads(&report).await);
             }
         }
     }

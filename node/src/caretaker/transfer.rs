@@ -1,5 +1,6 @@
 //! One leader goes elsewhere: the node that leads is found and asked.
 
+use flotilla_env::leader::{Miss, find_leader};
 use flotilla_proto::ctrl_v1::{GroupRecord, HandOverRequest};
 use flotilla_types::NodeId;
 
@@ -23,28 +24,27 @@ pub async fn carry_out(local: &Local, group: &GroupRecord, node: u64) -> Result<
         return Err(NotDone::Refused("it has no replica there".to_owned()));
     };
     let request = HandOverRequest { gid: group.gid, incarnation: group.incarnation, member };
-    let mut queue: Vec<u64> = local.beats.leader(group).into_iter().collect();
-    queue.extend(group.replicas.iter().map(|replica| replica.node));
-    let (mut tried, mut last) = (Vec::new(), "nobody leads it".to_owned());
-    while !queue.is_empty() {
-        let next = queue.remove(0);
-        if tried.contains(&next) {
-            continue;
-        }
-        tried.push(next);
+    let replicas = group.replicas.iter().map(|replica| replica.node);
+    let candidates = local.beats.leader(group).into_iter().chain(replicas).collect();
+    let attempt = |asked: u64| async move {
         let known = local.topology.now();
-        let Some(address) = known.address(NodeId(next)) else { continue };
+        let address = known.address(NodeId(asked)).ok_or(Miss::new(None))?;
         match local.controller.hand_over(address, request).await {
-            Ok(answer) if answer.done => {
-                local.beats.moved(group.gid, node);
-                return Ok(());
-            }
-            Ok(answer) if answer.elsewhere && answer.leader_node != 0 => queue.insert(0, answer.leader_node),
-            Ok(answer) if answer.elsewhere => {}
-            Ok(answer) if answer.tried => return Err(NotDone::InVain(answer.refusal)),
-            Ok(answer) => return Err(NotDone::Refused(answer.refusal)),
-            Err(status) => last = format!("node {next}: {}", status.message()),
+            Ok(answer) if answer.done || !answer.elsewhere => Ok(answer),
+            Ok(answer) => Err(Miss { error: None, hint: Some(answer.leader_node).filter(|node| *node != 0) }),
+            Err(status) => Err(Miss::new(Some(format!("node {asked}: {}", status.message())))),
+        }
+    };
+    match find_leader(candidates, attempt).await {
+        Ok((_, answer)) if answer.done => {
+            local.beats.moved(group.gid, node);
+            Ok(())
+        }
+        Ok((_, answer)) if answer.tried => Err(NotDone::InVain(answer.refusal)),
+        Ok((_, answer)) => Err(NotDone::Refused(answer.refusal)),
+        Err(errors) => {
+            let last = errors.into_iter().flatten().next_back();
+            Err(NotDone::Refused(last.unwrap_or_else(|| "nobody leads it".to_owned())))
         }
     }
-    Err(NotDone::Refused(last))
 }

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use flotilla_cloud_migration::{Command, File, Part, Record};
+use flotilla_env::leader::{Miss, find_leader};
 use flotilla_env::net::{GrpcService, Lane};
 use flotilla_proto::identity::stamp;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{
-    CancelRequest, ChangeResponse, Elsewhere, FilesRequest, FilesResponse, GetRequest, GetResponse,
-    PartsRequest, PartsResponse, PreflightResponse, ProposeRequest, StartRequest, Verdict,
+    CancelRequest, ChangeResponse, FilesRequest, FilesResponse, GetRequest, GetResponse, PartsRequest,
+    PartsResponse, ProposeRequest, Redirect, StartRequest, Verdict,
 };
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{ClusterId, Wire};
@@ -51,23 +52,6 @@ impl Unreported {
 pub struct Reporter {
     replicas: Replicas,
 }
-
-/// An answer that may say "ask somebody else".
-pub trait Answered {
-    /// Who leads, if it was not the one asked.
-    fn elsewhere(&self) -> Option<&Elsewhere>;
-}
-
-macro_rules! answered {
-    ($($message:ty),*) => {$(
-        impl Answered for $message {
-            fn elsewhere(&self) -> Option<&Elsewhere> {
-                self.elsewhere.as_ref()
-            }
-        }
-    )*};
-}
-answered!(ChangeResponse, FilesResponse, PartsResponse, GetResponse, PreflightResponse);
 
 impl Reporter {
     /// Of this node.
@@ -140,37 +124,27 @@ impl Reporter {
         Ok(answer.record)
     }
 
-    /// Asks each controller once, the likeliest first, and the leader that one of them names.
+    /// Calls the leader of the controller.
     async fn ask<T, F, Fut>(&self, call: F) -> Result<T, Unreported>
     where
-        T: Answered,
+        T: Redirect,
         F: Fn(Grpc, ClusterId) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut queue = self.replicas.node().controller.addresses();
+        let mut candidates = self.replicas.node().controller.addresses();
         if let Some((_, peer)) = self.replicas.controller().and_then(|group| group.leader()) {
-            queue.insert(0, peer.address);
+            candidates.insert(0, peer.address);
         }
-        let mut tried: Vec<String> = Vec::new();
-        let mut last = "no controller is known".to_owned();
-        while !queue.is_empty() {
-            let address = queue.remove(0);
-            if tried.contains(&address) {
-                continue;
-            }
-            tried.push(address.clone());
-            match self.at(&address, &call).await {
-                Ok(answer) => match answer.elsewhere() {
-                    None => return Ok(answer),
-                    Some(Elsewhere { address, .. }) => {
-                        "it has no leader at the moment".clone_into(&mut last);
-                        queue.splice(0..0, Some(address.clone()).filter(|address| !address.is_empty()));
-                    }
-                },
-                Err(status) => status.message().clone_into(&mut last),
-            }
-        }
-        Err(Unreported::Unreachable(last))
+        let call = &call;
+        let attempt = |address: String| async move {
+            let answer = self.at(&address, call).await;
+            let answer = answer.map_err(|status| Miss::new(status.message().to_owned()))?;
+            let Some(leader) = answer.redirect() else { return Ok(answer) };
+            Err(Miss::redirect("it has no leader at the moment".to_owned(), &leader.address))
+        };
+        find_leader(candidates, attempt).await.map(|(_, answer)| answer).map_err(|mut errors| {
+            Unreported::Unreachable(errors.pop().unwrap_or_else(|| "no controller is known".to_owned()))
+        })
     }
 
     /// Asks one node.
