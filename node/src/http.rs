@@ -117,7 +117,7 @@ const PER_MOVE: &[(&str, &str, MoveNumber)] = &[
         "move_step",
         "Where a move is: 1 rows, 2 sessions, 3 changes, 4 sealing, 5 its old owner fails to delete; 0: nothing has arrived.",
         |one| {
-            let step = crate::moves::STEPS.iter().position(|step| *step == one.step);
+            let step = crate::shard_move::STEPS.iter().position(|step| *step == one.step);
             now(one, step.map_or(0, |step| step as u64 + 1))
         },
     ),

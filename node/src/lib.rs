@@ -5,7 +5,7 @@
 //!   clients -----> services --> replicas (Group<M>) <--------- Raft
 //!                                  |     ^
 //!                       actions()  v     |  propose(resolve(outcome))
-//!                                reconciler --> performers --> controller, other groups
+//!                                reconciler --> executors --> controller, other groups
 //!                                  ^
 //!                   topology (config, directory) <-- watch <-- controller
 //! ```
@@ -13,7 +13,7 @@
 //! * [`options`]: what a node is told; checked before anything is touched.
 //! * [`node`]: starts and stops everything in order.
 //! * [`replicas`]: which replicas run here, each [`hosted`]; [`members`] keeps their Raft membership what the directory says.
-//! * [`reconcile`]: the one loop that makes groups work; [`perform`] does the I/O of shard groups.
+//! * [`reconcile`]: the one loop that makes groups work; [`shard_move`] does the I/O of shard groups.
 //! * [`topology`]: what the node knows of the cluster; [`follow`] keeps it fresh, [`register`] announces the node.
 //! * [`services`]: the gRPC doors; [`http`] is the operators'.
 //!
@@ -33,16 +33,15 @@ pub mod identity;
 pub mod machines;
 pub mod members;
 pub mod migration;
-pub mod moves;
 pub mod node;
 pub mod options;
 pub mod peers;
-pub mod perform;
 pub mod process;
 pub mod reconcile;
 pub mod register;
 pub mod replicas;
 pub mod services;
+pub mod shard_move;
 pub mod topology;
 
 pub use error::NodeError;

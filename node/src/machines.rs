@@ -7,14 +7,14 @@ use flotilla_types::StateMachine;
 use futures::future::BoxFuture;
 
 use crate::options::Settings;
-use crate::reconcile::{Failure, Performer};
+use crate::reconcile::{ActionExecutor, Failure};
 use crate::replicas::Local;
 
 /// The controller's machine has no I/O to do.
 pub struct Idle;
 
-impl Performer<ShardCtrler> for Idle {
-    fn perform(
+impl ActionExecutor<ShardCtrler> for Idle {
+    fn execute(
         &self,
         action: <ShardCtrler as StateMachine>::Action,
     ) -> BoxFuture<'static, Result<<ShardCtrler as StateMachine>::Outcome, Failure>> {

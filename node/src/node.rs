@@ -34,7 +34,6 @@ use crate::migration::carrier::Carrier;
 use crate::migration::jobs::{self, Jobs};
 use crate::migration::metrics::Meters;
 use crate::migration::{owner, worker};
-use crate::moves::{Brake, Landings, Moves, Pace};
 use crate::options::NodeOptions;
 use crate::peers::Peers;
 use crate::register;
@@ -46,6 +45,7 @@ use crate::services::kv::Kv;
 use crate::services::migration::Migrations;
 use crate::services::restore::Restores;
 use crate::services::status;
+use crate::shard_move::{MoveLimits, MoveSource, ShardMoves};
 use crate::topology::Topology;
 
 /// How long requests in flight may take to finish when the node stops.
@@ -227,8 +227,12 @@ fn assemble(
     let controller = ControllerClient::new(env.clone(), topology.clone(), &options.controllers, cluster);
     let peers = Peers::new(env.clone(), topology.clone(), cluster);
     let loads = Loads::default();
-    let (moves_max, speed) = (options.settings.moves_max, options.settings.move_bytes_per_second);
-    let pace = Pace::new(topology.clone(), loads.clone(), moves_max, speed);
+    let move_limits = MoveLimits {
+        moves_max: options.settings.moves_max,
+        bytes_per_second: options.settings.move_bytes_per_second,
+        chunk_bytes: options.settings.chunk_bytes,
+    };
+    let moves = ShardMoves::new(topology.clone(), loads.clone(), move_limits);
     let started = Instant::now();
     let raft = RaftServer::new(options.cluster);
     let carrier = Carrier::open(store.disk().clone(), &options.dir).map_err(|source| NodeError::File {
@@ -247,10 +251,7 @@ fn assemble(
         topology,
         controller,
         peers,
-        moves: Moves::default(),
-        pace,
-        brake: Brake::default(),
-        landings: Landings::default(),
+        moves,
         loads,
         reports: Reports::default(),
         carrier,
@@ -268,7 +269,8 @@ fn serve(
 ) -> tokio::task::JoinHandle<()> {
     let local = replicas.node();
     let commands = Commands::new(replicas.clone(), local.env.clone());
-    let kv = Kv { commands, stream_in_flight_max: local.options.settings.stream_in_flight_max };
+    let move_source = MoveSource { moves: local.moves.clone(), env: local.env.clone() };
+    let kv = Kv { commands, move_source, stream_in_flight_max: local.options.settings.stream_in_flight_max };
     let kv = ShardKvServiceServer::new(kv)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);

@@ -52,7 +52,7 @@ pub struct Settings {
     pub snapshot_log_entries: u64,
     /// ... or so many bytes of log.
     pub snapshot_log_bytes: u64,
-    /// About how large a piece of a moving shard is, if nobody else is at work.
+    /// The maximum size of a chunk of a moving shard. Chunks are smaller while there is client traffic.
     pub chunk_bytes: usize,
     /// Pieces with so many bytes of new rows go to replicas as tables, which they keep as they are.
     pub bulk_bytes_min: usize,

@@ -1,7 +1,7 @@
 //! The reconciler: what makes a group do its work.
 //!
 //! ```text
-//! wake --> actions() --> perform (I/O, bounded) --> resolve() --> propose --> (applied) --> wake
+//! wake --> actions() --> execute (I/O, bounded) --> resolve() --> propose --> (applied) --> wake
 //! ```
 //!
 //! One runs for each replica, and works while the replica leads. It wakes when something was applied, when the
@@ -9,7 +9,7 @@
 //! what is to be done stands in the machine's state, so a new leader simply goes on. Work that comes to nothing is
 //! tried again after a growing wait, for as long as the state asks for it.
 //!
-//! Work in many steps, such as a copy, need not wait for each to be applied: a performer may name what follows ([`Performer::next`]), and it
+//! Work in many steps, such as a copy, need not wait for each to be applied: an executor may name what follows ([`ActionExecutor::next`]), and it
 //! is done while the last outcome is still being recorded.
 
 use std::collections::VecDeque;
@@ -31,7 +31,7 @@ use tracing::debug;
 use crate::BACKOFF;
 
 /// The most pieces of work of one group at a time: a move of every shard there can be, and the rest. What uses the
-/// network waits for its turn in the performer.
+/// network waits for its turn in the executor.
 const IN_FLIGHT_MAX: usize = 2 * SHARDS_MAX as usize;
 /// The least time between two looks at the state under a stream of applies.
 const LOOK_INTERVAL: Duration = Duration::from_millis(1);
@@ -50,9 +50,9 @@ const SLOW_PROPOSAL_MS: u64 = 1500;
 pub struct Failure(pub String);
 
 /// Does the I/O of one kind of machine.
-pub trait Performer<M: StateMachine>: Send + Sync + 'static {
-    /// Performs one action. Must bound its own time; may be dropped at any await.
-    fn perform(&self, action: M::Action) -> BoxFuture<'static, Result<M::Outcome, Failure>>;
+pub trait ActionExecutor<M: StateMachine>: Send + Sync + 'static {
+    /// Executes one action. Must bound its own time; may be dropped at any await.
+    fn execute(&self, action: M::Action) -> BoxFuture<'static, Result<M::Outcome, Failure>>;
 
     /// Whether both are steps of the same work: then only one is under way.
     fn is_same_work(&self, one: &M::Action, other: &M::Action) -> bool {
@@ -64,12 +64,6 @@ pub trait Performer<M: StateMachine>: Send + Sync + 'static {
     fn next(&self, action: &M::Action, outcome: &M::Outcome) -> Option<M::Action> {
         let _ = (action, outcome);
         None
-    }
-
-    /// Whether clients come first when this work is recorded: see [`Group::propose_rows_gently`].
-    fn gives_way(&self, action: &M::Action) -> bool {
-        let _ = action;
-        false
     }
 
     /// Whether the state may call for the very same work again after it was done, without anything being wrong.
@@ -113,7 +107,7 @@ struct Waiting<A> {
 
 struct Reconciler<M: StateMachine> {
     group: Group<M>,
-    performer: Arc<dyn Performer<M>>,
+    executor: Arc<dyn ActionExecutor<M>>,
     env: Environment,
     running: FuturesUnordered<BoxFuture<'static, (M::Action, Carried<M>)>>,
     in_flight: Vec<M::Action>,
@@ -121,11 +115,15 @@ struct Reconciler<M: StateMachine> {
 }
 
 /// Runs until the group stops.
-pub async fn reconcile<M: StateMachine>(group: Group<M>, performer: Arc<dyn Performer<M>>, env: Environment) {
+pub async fn reconcile<M: StateMachine>(
+    group: Group<M>,
+    executor: Arc<dyn ActionExecutor<M>>,
+    env: Environment,
+) {
     let mut progress = group.watch();
     let mut reconciler = Reconciler {
         group,
-        performer,
+        executor,
         env,
         running: FuturesUnordered::new(),
         in_flight: Vec::new(),
@@ -174,7 +172,7 @@ impl<M: StateMachine> Reconciler<M> {
         let actions = self.group.actions();
         self.waiting.retain(|waiting| actions.contains(&waiting.action));
         for action in actions {
-            let is_busy = |busy: &M::Action| self.performer.is_same_work(busy, &action);
+            let is_busy = |busy: &M::Action| self.executor.is_same_work(busy, &action);
             let busy = self.in_flight.len() >= IN_FLIGHT_MAX || self.in_flight.iter().any(is_busy);
             let waits = self.waiting.iter().any(|waiting| waiting.action == action && waiting.until > now);
             if !busy && !waits {
@@ -193,9 +191,9 @@ impl<M: StateMachine> Reconciler<M> {
 
     fn start(&mut self, action: M::Action) {
         self.in_flight.push(action.clone());
-        let (group, performer, env) = (self.group.clone(), self.performer.clone(), self.env.clone());
+        let (group, executor, env) = (self.group.clone(), self.executor.clone(), self.env.clone());
         self.running.push(Box::pin(async move {
-            let result = carry_out(&group, &*performer, action.clone(), &env).await;
+            let result = carry_out(&group, &*executor, action.clone(), &env).await;
             (action, result)
         }));
     }
@@ -211,7 +209,7 @@ impl<M: StateMachine> Reconciler<M> {
         let Some(failure) = failure else { return };
         let failures = before.map_or(0, |waiting| waiting.failures).saturating_add(1);
         debug!(gid = %self.group.id().gid, ?action, failures, %failure, "work came to nothing");
-        self.performer.failed(&action, failures, &failure);
+        self.executor.failed(&action, failures, &failure);
         let until = Instant::now() + BACKOFF.delay_after(failures, &*self.env.random);
         self.waiting.push(Waiting { action, failures, until });
     }
@@ -219,21 +217,19 @@ impl<M: StateMachine> Reconciler<M> {
 
 async fn carry_out<M: StateMachine>(
     group: &Group<M>,
-    performer: &dyn Performer<M>,
+    executor: &dyn ActionExecutor<M>,
     action: M::Action,
     env: &Environment,
 ) -> Carried<M> {
     let mut recording: VecDeque<BoxFuture<'_, Carried<M>>> = VecDeque::new();
     let mut next = Some(action);
     while let Some(step) = next {
-        let performed = performer.perform(step.clone()).await;
-        next = performed.as_ref().ok().and_then(|outcome| performer.next(&step, outcome));
+        let executed = executor.execute(step.clone()).await;
+        next = executed.as_ref().ok().and_then(|outcome| executor.next(&step, outcome));
         let (action, is_ahead) = (step.clone(), !recording.is_empty());
-        // What follows at once must not overtake it.
-        let gently = next.is_none() && performer.gives_way(&step);
         let mut recorded: BoxFuture<'_, Carried<M>> = Box::pin(async move {
-            let result = match performed {
-                Ok(outcome) => record(group, performer, &action, outcome, gently, env).await,
+            let result = match executed {
+                Ok(outcome) => record(group, executor, &action, outcome, env).await,
                 Err(failure) => Err(failure),
             };
             if is_ahead && result.is_ok() {
@@ -267,27 +263,24 @@ async fn carry_out<M: StateMachine>(
 
 async fn record<M: StateMachine>(
     group: &Group<M>,
-    performer: &dyn Performer<M>,
+    executor: &dyn ActionExecutor<M>,
     action: &M::Action,
     outcome: M::Outcome,
-    gently: bool,
     env: &Environment,
 ) -> Result<(), Failure> {
-    let mark = performer.mark(action, &outcome);
+    let mark = executor.mark(action, &outcome);
     let command = group.machine().resolve(action, outcome);
     let command = command.ok_or_else(|| Failure("not yet".to_owned()))?;
     if env.faults.fires(site::SLOW_PROPOSAL) {
         sleep(Duration::from_millis(env.random.below(SLOW_PROPOSAL_MS))).await;
     }
     let again = env.faults.fires(site::DOUBLE_PROPOSAL).then(|| command.clone());
-    let mut proposal = pin!(async {
-        if gently { group.propose_rows_gently(command).await } else { group.propose_rows(command).await }
-    });
+    let mut proposal = pin!(group.propose_rows(command));
     let recorded = match proposal.as_mut().now_or_never() {
         Some(recorded) => recorded,
         // It has its place in the queue.
         None => {
-            let _until_decided = performer.proposed(action);
+            let _until_decided = executor.proposed(action);
             proposal.await
         }
     };
@@ -297,11 +290,11 @@ async fn record<M: StateMachine>(
         sleep(Duration::from_millis(env.random.below(SLOW_PROPOSAL_MS))).await;
         group.propose_rows(command).await.map_err(|error| Failure(error.to_string()))?;
     }
-    if !performer.comes_again(action) && group.actions().contains(action) {
+    if !executor.comes_again(action) && group.actions().contains(action) {
         return Err(Failure("what was recorded changed nothing".to_owned()));
     }
     mark.into_iter().for_each(|mark| env.faults.seen(mark));
-    performer.recorded(action);
+    executor.recorded(action);
     Ok(())
 }
 

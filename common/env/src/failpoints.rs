@@ -35,7 +35,7 @@ pub mod failpoint {
         ALL;
         /// A chunk of a moving shard is asked for with a few bytes as its bound: one row a chunk.
         TINY_TRANSFER_CHUNK = "tiny_transfer_chunk";
-        /// A move takes no notice of clients: the next chunk of the base copy follows while the last one is being recorded.
+        /// A move pipelines the chunks of its base copy although there is client traffic.
         HASTY_MOVE = "hasty_move";
         /// A follower lets go of a table that came ahead before its entry is there.
         FORGOTTEN_TABLE = "forgotten_table";

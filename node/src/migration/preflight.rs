@@ -16,9 +16,9 @@ use super::dumper;
 use super::reporter::Reporter;
 use super::target;
 use crate::hosted::Hosted;
-use crate::moves::{DELETING, Key, Moves};
 use crate::replicas::Replicas;
 use crate::services::status;
+use crate::shard_move::{DELETING, MoveKey, MoveTracker};
 
 /// How long a node may take to speak of itself.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -128,10 +128,10 @@ fn disks(nodes: &[WorkResponse], held: &BTreeMap<u64, (u64, bool)>) -> Result<()
 }
 
 /// What preflight wants to know of a replica; none: it has no shards to speak of.
-fn held_group(replica: &ReplicaStatus, moves: &Moves) -> Option<HeldGroup> {
+fn held_group(replica: &ReplicaStatus, moves: &MoveTracker) -> Option<HeldGroup> {
     let (gid, shards) = (replica.gid, &replica.group.as_ref()?.shards);
     let is_stuck = |one: &&MoveProgress| {
-        let key = Key { gid: GroupId(gid), config: ConfigNum(one.config), shard: ShardId(one.shard) };
+        let key = MoveKey { gid: GroupId(gid), config: ConfigNum(one.config), shard: ShardId(one.shard) };
         moves.failures(key) >= STUCK_FAILURES
     };
     let stuck = replica.moves.iter().find(is_stuck).map(|one| {
@@ -150,7 +150,7 @@ fn held_group(replica: &ReplicaStatus, moves: &Moves) -> Option<HeldGroup> {
 pub fn work(replicas: &Replicas) -> WorkResponse {
     let (local, hosted) = (replicas.node(), status::report(replicas, None).replicas);
     WorkResponse {
-        groups: hosted.iter().filter_map(|replica| held_group(replica, &local.moves)).collect(),
+        groups: hosted.iter().filter_map(|replica| held_group(replica, &local.moves.progress)).collect(),
         disk_free_bytes: free_bytes(&local.options.dir),
         ..local.meters.work(local.options.node.get())
     }

@@ -12,7 +12,7 @@ use flotilla_types::{
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::{Failure, Performer, carry_out};
+use super::{ActionExecutor, Failure, carry_out};
 
 /// Counts up to an end, one step at a time.
 #[derive(Clone, Debug)]
@@ -86,8 +86,8 @@ struct Steps {
     done: Arc<Mutex<Vec<u64>>>,
 }
 
-impl Performer<Counter> for Steps {
-    fn perform(&self, step: u64) -> BoxFuture<'static, Result<(), Failure>> {
+impl ActionExecutor<Counter> for Steps {
+    fn execute(&self, step: u64) -> BoxFuture<'static, Result<(), Failure>> {
         self.done.lock().push(step);
         let (group, overtaken) = (self.group.clone(), step == self.overtaken);
         Box::pin(async move {
@@ -117,8 +117,8 @@ async fn a_run_of_steps_ends_where_the_state_goes_another_way() {
         group.watch().wait_for(|now| now.role == Role::Leader).await.expect("it leads");
 
         let done = Arc::default();
-        let performer = Steps { group: group.clone(), overtaken, done: Arc::clone(&done) };
-        assert_eq!(carry_out(&group, &performer, 0, &env).await, Ok(()));
+        let executor = Steps { group: group.clone(), overtaken, done: Arc::clone(&done) };
+        assert_eq!(carry_out(&group, &executor, 0, &env).await, Ok(()));
         assert_eq!(*done.lock(), (0..steps).collect::<Vec<_>>());
         assert!(group.actions().is_empty(), "all steps that were done are recorded");
 

@@ -35,11 +35,10 @@ use crate::members;
 use crate::migration::carrier::Carrier;
 use crate::migration::jobs::Jobs;
 use crate::migration::metrics::Meters;
-use crate::moves::{Brake, Landings, Moves, Pace};
 use crate::options::NodeOptions;
 use crate::peers::Peers;
-use crate::perform::KvPerformer;
-use crate::reconcile::{Performer, reconcile};
+use crate::reconcile::{ActionExecutor, reconcile};
+use crate::shard_move::{MoveTarget, ShardKvExecutor, ShardMoves};
 use crate::topology::{Knowledge, Topology};
 
 pub use records::peers_of;
@@ -69,13 +68,7 @@ pub struct Local {
     /// How it asks other groups.
     pub peers: Peers,
     /// Its moves.
-    pub moves: Moves,
-    /// How fast it lets them go.
-    pub pace: Pace,
-    /// The writers it slows down so that a move can end.
-    pub brake: Brake,
-    /// The shards that are about to arrive, and whose writers may follow.
-    pub landings: Landings,
+    pub moves: ShardMoves,
     /// How many operations its shards get.
     pub loads: Loads,
     /// What groups have said of their shards, if it leads the controller.
@@ -352,8 +345,17 @@ impl Replicas {
                 return Ok(());
             };
             let group = self.start::<ShardKv>(replica, options).await?;
-            let performer = KvPerformer::new(group.clone(), &node);
-            self.duties(replica, &group, Arc::new(performer), Hosted::Shards)
+            let (env, topology) = (node.env.clone(), node.topology.clone());
+            let target =
+                MoveTarget::new(group.clone(), env, topology.clone(), node.peers.clone(), node.moves.clone());
+            let executor = ShardKvExecutor::new(
+                group.clone(),
+                topology,
+                node.controller.clone(),
+                node.jobs.clone(),
+                target,
+            );
+            self.duties(replica, &group, Arc::new(executor), Hosted::Shards)
         };
         info!(%replica, "replica opened");
         self.running.write().insert(replica.gid, hosted);
@@ -377,11 +379,11 @@ impl Replicas {
         &self,
         replica: ReplicaId,
         group: &Group<M>,
-        performer: Arc<dyn Performer<M>>,
+        executor: Arc<dyn ActionExecutor<M>>,
         wrap: fn(Group<M>) -> Hosted,
     ) -> Running {
         let duties = self.node.env.spawner.child();
-        duties.spawn(reconcile(group.clone(), performer, self.node.env.clone()));
+        duties.spawn(reconcile(group.clone(), executor, self.node.env.clone()));
         duties.spawn(members::keep(group.clone(), self.node.clone()));
         let (all, watched) = (self.clone(), group.clone());
         duties.spawn(async move {

@@ -166,16 +166,16 @@ impl Commands {
     ) -> Reply {
         let mut seen = Seen::default();
         let writes = is_write(request);
-        let landings = &self.replicas.node().landings;
+        let cutovers = &self.replicas.node().moves.cutovers;
         if writes {
-            self.replicas.node().brake.wait(group.id().gid, shard, deadline).await;
+            self.replicas.node().moves.write_throttle.wait(group.id().gid, shard, deadline).await;
         }
         loop {
             let reply = self.attempt(group, shard, request).await;
             let again = match reply.code() {
                 Code::WrongGroup | Code::NotReady | Code::WrongLeader if Instant::now() >= deadline => false,
                 Code::WrongGroup | Code::NotReady => {
-                    self.waiting.arrived(group, shard, landings, writes, &mut seen).await
+                    self.waiting.arrived(group, shard, cutovers, writes, &mut seen).await
                 }
                 Code::WrongLeader => match group.successor() {
                     Some(next) => {
@@ -235,7 +235,7 @@ impl Commands {
     // the word if the write follows the shard's last piece; and if this leader may be none any more, as it knows too little then.)
     fn unserved(&self, group: &Group<ShardKv>, shard: ShardId, request: &CommandRequest) -> Option<Reply> {
         let moving = matches!(group.machine().phase(shard), ShardPhase::Pulling | ShardPhase::Sealed);
-        if !moving || self.replicas.node().landings.has(group.id().gid, shard) {
+        if !moving || self.replicas.node().moves.cutovers.has(group.id().gid, shard) {
             return None;
         }
         let leads = group.is_leader() && group.leader().is_some();

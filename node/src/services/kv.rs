@@ -23,6 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::commands::{Commands, Scan};
 use super::status;
+use crate::shard_move::MoveSource;
 
 /// Rows of a page when the client does not say.
 const PAGE_ROWS_DEFAULT: usize = 1000;
@@ -38,6 +39,8 @@ const CHUNKS_MAX: u32 = 1024;
 pub struct Kv {
     /// Carries out.
     pub commands: Commands,
+    /// Serves the requests of groups that pull a shard from this node.
+    pub move_source: MoveSource,
     /// Operations in work at a time on one stream.
     pub stream_in_flight_max: usize,
 }
@@ -102,16 +105,17 @@ impl ShardKvService for Kv {
         let request = request.into_inner();
         let chunks = request.chunks_max.clamp(1, CHUNKS_MAX) as usize;
         // Each piece says where the next one starts; the stream ends with whatever is not a piece, or the last one.
-        let pieces =
-            stream::unfold((self.commands.clone(), Some(request)), |(commands, request)| async move {
-                let mut request = request?;
-                let response = commands.get_shards_data(&request).await;
-                let next = next_cursor(&response).map(|cursor| {
-                    request.cursor = Some(cursor);
-                    request
-                });
-                Some((Ok(response), (commands, next)))
+        let group = self.commands.replicas().shards(GroupId(request.gid));
+        let start = (self.move_source.clone(), group, Some(request));
+        let pieces = stream::unfold(start, |(source, group, request)| async move {
+            let mut request = request?;
+            let response = source.get_shards_data(group.clone(), &request).await;
+            let next = next_cursor(&response).map(|cursor| {
+                request.cursor = Some(cursor);
+                request
             });
+            Some((Ok(response), (source, group, next)))
+        });
         Ok(Response::new(Box::pin(pieces.take(chunks))))
     }
 
@@ -119,7 +123,8 @@ impl ShardKvService for Kv {
         &self,
         request: Request<DeleteShardsDataRequest>,
     ) -> Result<Response<DeleteShardsDataResponse>, Status> {
-        Ok(Response::new(self.commands.delete_shards_data(request.get_ref()).await))
+        let group = self.commands.replicas().shards(GroupId(request.get_ref().gid));
+        Ok(Response::new(self.move_source.delete_shards_data(group, request.get_ref()).await))
     }
 
     async fn get_status(

@@ -9,7 +9,6 @@ pub mod migration;
 pub mod restore;
 pub mod status;
 pub mod stream;
-pub mod transfer;
 pub mod waiting;
 
 use flotilla_proto::kv_v1::{Code, Hint, Reply};

@@ -86,17 +86,19 @@ fn moves(node: &Local, id: ReplicaId, leads: bool, group: Option<&GroupStatus>) 
         phase(shard).filter(|(_, at)| *at == config.get()).map_or(ShardPhase::Absent, |(phase, _)| phase)
     };
     if !leads {
-        node.moves.forget(id.gid);
+        node.moves.progress.forget(id.gid);
     }
-    let mut moves = node.moves.of(id.gid, phase_at);
+    let mut moves = node.moves.progress.of(id.gid, phase_at);
     let leaves = |shard| matches!(phase(shard), Some((ShardPhase::BePulling | ShardPhase::Sealed, _)));
-    node.brake.forget(id.gid, leaves);
-    moves.extend(node.brake.of(id.gid).into_iter().map(|(shard, config, slowed)| MoveProgress {
-        shard: shard.get(),
-        config: config.get(),
-        from: id.gid.get(),
-        slowed_ms: u64::try_from(slowed.as_millis()).unwrap_or(u64::MAX),
-        ..MoveProgress::default()
+    node.moves.write_throttle.forget(id.gid, leaves);
+    moves.extend(node.moves.write_throttle.of(id.gid).into_iter().map(|(shard, config, slowed)| {
+        MoveProgress {
+            shard: shard.get(),
+            config: config.get(),
+            from: id.gid.get(),
+            slowed_ms: u64::try_from(slowed.as_millis()).unwrap_or(u64::MAX),
+            ..MoveProgress::default()
+        }
     }));
     moves
 }

@@ -15,7 +15,7 @@ use flotilla_types::ShardId;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
-use crate::moves::Landings;
+use crate::shard_move::Cutovers;
 
 /// How long a request waits for a shard that is about to arrive.
 const ARRIVAL_MAX: Duration = Duration::from_secs(1);
@@ -74,7 +74,7 @@ impl WaitingRoom {
         &self,
         group: &Group<ShardKv>,
         shard: ShardId,
-        landings: &Landings,
+        cutovers: &Cutovers,
         writes: bool,
         seen: &mut Seen,
     ) -> bool {
@@ -83,13 +83,13 @@ impl WaitingRoom {
         }
         let Ok(_place) = self.0.try_acquire() else { return false };
         let follows = writes && !std::mem::replace(&mut seen.followed, true);
-        let (mut progress, mut landing) = (group.watch(), landings.watch());
+        let (mut progress, mut cutover) = (group.watch(), cutovers.watch());
         let arrived = async {
-            while is_arriving(group, shard) && !(follows && landings.has(group.id().gid, shard)) {
+            while is_arriving(group, shard) && !(follows && cutovers.has(group.id().gid, shard)) {
                 tokio::select! {
                     biased;
                     changed = progress.changed() => if changed.is_err() { return false },
-                    Ok(()) = landing.changed() => {}
+                    Ok(()) = cutover.changed() => {}
                 }
             }
             true

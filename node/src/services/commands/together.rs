@@ -135,7 +135,7 @@ impl Commands {
         // On its way here or away, or slowed for that: such a write has to wait.
         let phase = group.machine().phase(shard);
         if matches!(phase, ShardPhase::Pulling | ShardPhase::Sealed)
-            || node.brake.holds(group.id().gid, shard)
+            || node.moves.write_throttle.holds(group.id().gid, shard)
         {
             return None;
         }

@@ -69,7 +69,6 @@ fn kv_requests() -> Vec<Valid> {
         bytes_max: 99,
         chunks_max: 2,
         leader: false,
-        gently: true,
     };
     vec![
         valid(service, "Command", &put),

@@ -1,4 +1,7 @@
-//! How moves into groups that are led from here go, and how the last ones went.
+//! Statistics of the moves into groups that this node leads: speed, retries, the last error and the cutover pause.
+//!
+//! They are for operators only. They are not replicated, a restart loses them, and a new leader counts from
+//! where it resumed the move.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,9 +28,9 @@ pub const DELETING: &str = "deleting";
 /// The steps of a move that is under way, in their order.
 pub const STEPS: [&str; 5] = [ROWS, SESSIONS, DELTA, SEALING, DELETING];
 
-/// Which move.
+/// Identifies a move.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Key {
+pub struct MoveKey {
     /// The new owner.
     pub gid: GroupId,
     /// Its configuration.
@@ -39,18 +42,18 @@ pub struct Key {
 struct Entry {
     progress: MoveProgress,
     started: Instant,
-    /// When the last piece arrived.
+    /// When the last chunk arrived.
     reckoned: Option<Instant>,
     speed: Option<f64>,
     sealing: Option<Instant>,
-    /// The last piece is here, and about to be committed.
+    /// The last chunk is here, and about to be committed.
     complete: bool,
-    /// Attempts that came to nothing since the last piece arrived.
+    /// Attempts that came to nothing since the last chunk arrived.
     failures: u32,
 }
 
 impl Entry {
-    fn new(key: Key, now_ms: u64) -> Self {
+    fn new(key: MoveKey, now_ms: u64) -> Self {
         let (shard, config) = (key.shard.get(), key.config.get());
         let progress = MoveProgress { shard, config, started_ms: now_ms, ..MoveProgress::default() };
         Self {
@@ -77,7 +80,7 @@ impl Entry {
         MoveProgress { bytes_per_second, eta_ms, took_ms, ..self.progress.clone() }
     }
 
-    // An average in which what is older than the window counts for little. The first piece only starts the clock.
+    // An average in which what is older than the window counts for little. The first chunk only starts the clock.
     fn reckon(&mut self, bytes: usize) {
         let Some(before) = self.reckoned.replace(Instant::now()) else { return };
         let took = before.elapsed().max(Duration::from_micros(100));
@@ -88,16 +91,16 @@ impl Entry {
     }
 }
 
-/// The node's moves; cheap to clone.
+/// The statistics of this node's current and recent moves. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Moves {
-    entries: Arc<Mutex<BTreeMap<Key, Entry>>>,
-    ended: Arc<Mutex<VecDeque<(Key, MoveProgress)>>>,
+pub struct MoveTracker {
+    entries: Arc<Mutex<BTreeMap<MoveKey, Entry>>>,
+    ended: Arc<Mutex<VecDeque<(MoveKey, MoveProgress)>>>,
 }
 
-impl Moves {
-    /// A piece is asked for. `seal`: the old owner is being asked to stop serving, the pause begins.
-    pub fn asking(&self, key: Key, from: GroupId, seal: bool, now_ms: u64) {
+impl MoveTracker {
+    /// A chunk is asked for. `seal`: the old owner is being asked to stop serving, the pause begins.
+    pub fn asking(&self, key: MoveKey, from: GroupId, seal: bool, now_ms: u64) {
         let mut entries = self.entries.lock();
         let entry = entry(&mut entries, key, now_ms);
         entry.progress.from = from.get();
@@ -107,8 +110,8 @@ impl Moves {
         }
     }
 
-    /// A piece of so many bytes arrived.
-    pub fn received(&self, key: Key, chunk: &Chunk, bytes: usize) {
+    /// A chunk of so many bytes arrived.
+    pub fn received(&self, key: MoveKey, chunk: &Chunk, bytes: usize) {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&key) else { return };
         entry.progress.bytes += bytes as u64;
@@ -124,8 +127,8 @@ impl Moves {
         }
     }
 
-    /// What was received is committed; after the last piece the pause is over, and so is the move for the shard's clients.
-    pub fn committed(&self, key: Key) {
+    /// What was received is committed; after the last chunk the pause is over, and so is the move for the shard's clients.
+    pub fn committed(&self, key: MoveKey) {
         let complete = self.entries.lock().get(&key).is_some_and(|entry| entry.complete);
         if complete {
             self.end(key, "arrived");
@@ -133,7 +136,7 @@ impl Moves {
     }
 
     /// It is over: remembered with the others that are.
-    pub fn end(&self, key: Key, how: &str) {
+    pub fn end(&self, key: MoveKey, how: &str) {
         let Some(entry) = self.entries.lock().remove(&key) else { return };
         let pause_ms = entry.sealing.map_or(0, |sealing| millis(sealing.elapsed()).max(1));
         let ended = MoveProgress {
@@ -153,7 +156,7 @@ impl Moves {
     }
 
     /// An attempt came to nothing.
-    pub fn failed(&self, key: Key, error: &str, now_ms: u64) {
+    pub fn failed(&self, key: MoveKey, error: &str, now_ms: u64) {
         let mut entries = self.entries.lock();
         let entry = entry(&mut entries, key, now_ms);
         entry.progress.retries = entry.progress.retries.saturating_add(1);
@@ -161,8 +164,8 @@ impl Moves {
         error.clone_into(&mut entry.progress.last_error);
     }
 
-    /// The shard has arrived, and an attempt to make its old owner delete it came to nothing. That is shown until [`Moves::deleted`].
-    pub fn not_deleted(&self, key: Key, from: GroupId, error: &str, now_ms: u64) {
+    /// The shard has arrived, and an attempt to make its old owner delete it came to nothing. That is shown until [`MoveTracker::deleted`].
+    pub fn not_deleted(&self, key: MoveKey, from: GroupId, error: &str, now_ms: u64) {
         self.failed(key, error, now_ms);
         if let Some(entry) = self.entries.lock().get_mut(&key) {
             (entry.progress.from, entry.progress.step) = (from.get(), DELETING.to_owned());
@@ -170,12 +173,12 @@ impl Moves {
     }
 
     /// The old owner has deleted the shard.
-    pub fn deleted(&self, key: Key) {
+    pub fn deleted(&self, key: MoveKey) {
         self.entries.lock().remove(&key);
     }
 
     /// How many attempts in a row came to nothing, until now; 0 also if it is over.
-    pub fn failures(&self, key: Key) -> u32 {
+    pub fn failures(&self, key: MoveKey) -> u32 {
         self.entries.lock().get(&key).map_or(0, |entry| entry.failures)
     }
 
@@ -184,11 +187,11 @@ impl Moves {
         self.entries.lock().retain(|key, _| key.gid != gid);
     }
 
-    /// The moves into one group, those that ended first. `phase` says where a move stands by the group's state: a last piece is applied a
-    /// moment before [`Moves::committed`] hears of it.
+    /// The moves into one group, those that ended first. `phase` says where a move stands by the group's state: a last chunk is applied a
+    /// moment before [`MoveTracker::committed`] hears of it.
     pub fn of(&self, gid: GroupId, phase: impl Fn(ShardId, ConfigNum) -> ShardPhase) -> Vec<MoveProgress> {
         let entries = self.entries.lock();
-        let first = Key { gid, config: ConfigNum(0), shard: ShardId(0) };
+        let first = MoveKey { gid, config: ConfigNum(0), shard: ShardId(0) };
         let own = entries.range(first..).take_while(|(key, _)| key.gid == gid);
         let own = own.filter(|(key, entry)| phase(key.shard, key.config) == entry.phase());
         let ended = self.ended.lock();
@@ -198,7 +201,7 @@ impl Moves {
 }
 
 /// A move's entry; a new one, if need be, in place of the oldest.
-fn entry(entries: &mut BTreeMap<Key, Entry>, key: Key, now_ms: u64) -> &mut Entry {
+fn entry(entries: &mut BTreeMap<MoveKey, Entry>, key: MoveKey, now_ms: u64) -> &mut Entry {
     if entries.len() >= REMEMBERED_MAX
         && !entries.contains_key(&key)
         && let Some(oldest) = entries.keys().min_by_key(|key| key.config).copied()
@@ -228,9 +231,9 @@ fn millis(duration: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    const KEY: Key = Key { gid: GroupId(2), config: ConfigNum(5), shard: ShardId(7) };
+    const KEY: MoveKey = MoveKey { gid: GroupId(2), config: ConfigNum(5), shard: ShardId(7) };
 
-    fn piece(remaining_bytes: u64, last: bool) -> Chunk {
+    fn chunk(remaining_bytes: u64, last: bool) -> Chunk {
         let last = last.then_some(flotilla_proto::kv_v1::Last::default());
         Chunk {
             remaining_bytes,
@@ -242,11 +245,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_move_is_followed_from_its_first_piece_into_history() {
-        let moves = Moves::default();
+        let moves = MoveTracker::default();
         moves.asking(KEY, GroupId(1), false, 42);
         for remaining in [900_000, 800_000] {
             tokio::time::advance(Duration::from_millis(100)).await;
-            moves.received(KEY, &piece(remaining, false), 100_000);
+            moves.received(KEY, &chunk(remaining, false), 100_000);
             moves.committed(KEY);
         }
         let now = moves.of(GroupId(2), |_, _| ShardPhase::Pulling).remove(0);
@@ -258,7 +261,7 @@ mod tests {
         assert_eq!((now.bytes_per_second, now.eta_ms), (0, 0), "nobody knows when it goes on");
         moves.asking(KEY, GroupId(1), true, 0);
         tokio::time::advance(Duration::from_millis(7)).await;
-        moves.received(KEY, &piece(0, true), 100);
+        moves.received(KEY, &chunk(0, true), 100);
         tokio::time::advance(Duration::from_millis(3)).await;
         assert_eq!(
             moves.of(GroupId(2), |_, _| ShardPhase::Gcing),
@@ -274,9 +277,9 @@ mod tests {
 
     #[test]
     fn history_is_bounded_and_what_others_finished_is_forgotten() {
-        let moves = Moves::default();
+        let moves = MoveTracker::default();
         for config in 0..200 {
-            let key = Key { config: ConfigNum(config), ..KEY };
+            let key = MoveKey { config: ConfigNum(config), ..KEY };
             moves.asking(key, GroupId(1), false, 0);
             moves.end(key, "taken back");
         }
@@ -284,7 +287,8 @@ mod tests {
         assert_eq!(moves.of(GroupId(2), |_, _| ShardPhase::Pulling).len(), ENDED_MAX + 1);
         moves.forget(GroupId(2));
         assert_eq!(moves.of(GroupId(2), |_, _| ShardPhase::Pulling).len(), ENDED_MAX, "forgotten for good");
-        (0..2000).for_each(|config| moves.failed(Key { config: ConfigNum(config), ..KEY }, "no answer", 0));
+        (0..2000)
+            .for_each(|config| moves.failed(MoveKey { config: ConfigNum(config), ..KEY }, "no answer", 0));
         assert_eq!(moves.of(GroupId(2), |_, _| ShardPhase::Pulling).len(), ENDED_MAX + REMEMBERED_MAX);
     }
 }

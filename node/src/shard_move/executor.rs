@@ -1,13 +1,11 @@
-//! The I/O of a shard group's leader: fetches configurations, pulls shards, tells old owners to delete, reports.
-
-mod pull;
+//! Executes the actions of a shard group's leader: fetches configurations, pulls shards, tells source groups to
+//! delete them, and reports to the controller.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::{Restoring, restoring};
-use flotilla_env::Environment;
-use flotilla_env::failpoints::{mark, site};
+use flotilla_env::failpoints::mark;
 use flotilla_proto::ctrl_v1::{Code as CtrlCode, Directory, Report, ShardConfig};
 use flotilla_proto::kv_v1::{Chunk, TransferAnswer, TransferCursor, TransferPhase};
 use flotilla_raft_store::{Group, ReplicaId};
@@ -16,12 +14,10 @@ use flotilla_types::ConfigNum;
 use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout, timeout_at};
 
+use super::MoveTarget;
 use crate::controller::ControllerClient;
 use crate::migration::jobs::Jobs;
-use crate::moves::{Ahead, Landings, Moves, Pace, Pieces};
-use crate::peers::Peers;
-use crate::reconcile::{Failure, Performer};
-use crate::replicas::Local;
+use crate::reconcile::{ActionExecutor, Failure};
 use crate::topology::Topology;
 
 /// How long to wait for news of the next configuration before asking for it.
@@ -35,61 +31,43 @@ const POLLS_FIRST_HAND: u32 = 10;
 /// How long one piece of work waits for the end of a restore; then it begins anew.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Performs for one replica of one shard group.
+/// The executor for one replica of one shard group.
 #[derive(Clone)]
-pub struct KvPerformer(Arc<Inner>);
+pub struct ShardKvExecutor(Arc<Inner>);
 
 struct Inner {
     replica: ReplicaId,
     group: Group<ShardKv>,
-    env: Environment,
     topology: Topology,
     controller: ControllerClient,
-    peers: Peers,
-    moves: Moves,
-    pace: Pace,
-    ahead: Ahead,
-    landings: Landings,
     jobs: Jobs,
-    pieces: Pieces,
-    chunk_bytes: usize,
-    seal_when_bytes: u64,
+    target: MoveTarget,
 }
 
-impl KvPerformer {
-    /// A performer for the replica that `group` is a handle to.
-    pub fn new(group: Group<ShardKv>, node: &Local) -> Self {
-        let replica = group.id();
-        Self(Arc::new(Inner {
-            replica,
-            group,
-            env: node.env.clone(),
-            topology: node.topology.clone(),
-            controller: node.controller.clone(),
-            peers: node.peers.clone(),
-            moves: node.moves.clone(),
-            pace: node.pace.clone(),
-            ahead: Ahead::default(),
-            landings: node.landings.clone(),
-            jobs: node.jobs.clone(),
-            pieces: Pieces::default(),
-            chunk_bytes: node.options.settings.chunk_bytes,
-            seal_when_bytes: node.options.settings.kv_limits.seal_when_bytes,
-        }))
+impl ShardKvExecutor {
+    /// Creates the executor for the replica `group`. `target` pulls shards into the same replica.
+    pub fn new(
+        group: Group<ShardKv>,
+        topology: Topology,
+        controller: ControllerClient,
+        jobs: Jobs,
+        target: MoveTarget,
+    ) -> Self {
+        Self(Arc::new(Inner { replica: group.id(), group, topology, controller, jobs, target }))
     }
 }
 
-impl Performer<ShardKv> for KvPerformer {
-    fn perform(&self, action: Action) -> BoxFuture<'static, Result<Outcome, Failure>> {
+impl ActionExecutor<ShardKv> for ShardKvExecutor {
+    fn execute(&self, action: Action) -> BoxFuture<'static, Result<Outcome, Failure>> {
         let inner = self.0.clone();
         Box::pin(async move {
             match action {
                 Action::FetchConfig { num } => inner.fetch_config(num).await,
                 Action::Pull { shard, config, from, cursor, seal } => {
-                    inner.pull(shard, config, from, cursor, seal).await
+                    inner.target.pull(shard, config, from, cursor, seal).await
                 }
                 Action::DeleteAtSource { shard, config, from } => {
-                    inner.delete_at_source(shard, config, from).await
+                    inner.target.delete_at_source(shard, config, from).await
                 }
                 Action::Report { settled } => inner.report(settled).await,
                 Action::Expire { .. } => Ok(Outcome::Now(inner.group.stamp().await)),
@@ -112,26 +90,15 @@ impl Performer<ShardKv> for KvPerformer {
         }
     }
 
-    // A piece is installed only where the one before it ends.
+    // Pipelining is safe because a chunk is installed only if it starts at the shard's cursor.
     fn next(&self, action: &Action, outcome: &Outcome) -> Option<Action> {
         let (&Action::Pull { shard, config, from, .. }, Outcome::Transfer(TransferAnswer::Chunk(chunk))) =
             (action, outcome)
         else {
             return None;
         };
-        let cursor = pull::follows(chunk)?.clone();
-        // Clients are to stand behind one piece at most. Several shards at a time keep the disk busy by themselves.
-        let waits = self.0.pieces.busy(shard) || !self.0.pieces.is_alone(shard);
-        if waits && !self.0.env.faults.fires(site::HASTY_MOVE) {
-            return None;
-        }
+        let cursor = self.0.target.pipelined_cursor(chunk)?;
         Some(Action::Pull { shard, config, from, cursor, seal: false })
-    }
-
-    fn gives_way(&self, action: &Action) -> bool {
-        // Whoever writes to the shard waits for its last pieces.
-        let Action::Pull { shard, seal: false, .. } = *action else { return false };
-        self.0.pieces.busy(shard) && !self.0.pieces.is_last(shard)
     }
 
     fn comes_again(&self, action: &Action) -> bool {
@@ -151,29 +118,22 @@ impl Performer<ShardKv> for KvPerformer {
 
     fn proposed(&self, action: &Action) -> Option<Box<dyn Send>> {
         let Action::Pull { shard, .. } = action else { return None };
-        let landing = || self.0.landings.begin(self.0.replica.gid, *shard);
-        self.0.pieces.is_last(*shard).then(|| Box::new(landing()) as Box<dyn Send>)
+        Some(Box::new(self.0.target.begin_cutover(*shard)?))
     }
 
     fn recorded(&self, action: &Action) {
         match *action {
-            Action::Pull { shard, config, .. } => self.0.committed(shard, config),
-            Action::DeleteAtSource { shard, config, .. } => self.0.moves.deleted(self.0.key(shard, config)),
+            Action::Pull { shard, config, .. } => self.0.target.chunk_committed(shard, config),
+            Action::DeleteAtSource { shard, config, .. } => self.0.target.delete_committed(shard, config),
             _ => {}
         }
     }
 
     fn failed(&self, action: &Action, _failures: u32, failure: &Failure) {
-        let now_ms = self.0.env.clock.now_ms();
         match *action {
-            Action::Pull { shard, config, .. } => {
-                let key = self.0.key(shard, config);
-                drop(self.0.pace.kept(key));
-                self.0.pieces.failed(shard);
-                self.0.moves.failed(key, &failure.0, now_ms);
-            }
+            Action::Pull { shard, config, .. } => self.0.target.chunk_failed(shard, config, failure),
             Action::DeleteAtSource { shard, config, from } => {
-                self.0.moves.not_deleted(self.0.key(shard, config), from, &failure.0, now_ms);
+                self.0.target.delete_failed(shard, config, from, failure);
             }
             _ => {}
         }

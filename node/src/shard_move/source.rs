@@ -1,5 +1,6 @@
-//! What the new owner of a shard asks the old one: the next piece of its rows, and to delete them in the end.
+//! The source group's side of a move: serves `GetShardsData` and `DeleteShardsData`.
 
+use flotilla_env::Environment;
 use flotilla_env::failpoints::mark;
 use flotilla_proto::kv_v1::{
     Code, Command, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest,
@@ -11,14 +12,30 @@ use flotilla_shardkv::api::{Answer, Query};
 use flotilla_types::limits::{CHUNK_BYTES, MESSAGE_BYTES_MAX};
 use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 
-use super::commands::Commands;
-use super::{leader_hint, propose_refusal};
+use super::ShardMoves;
+use crate::services::{leader_hint, propose_refusal};
 
-impl Commands {
-    /// The next piece. Any replica that has applied the adoption answers from what it has applied; the seal is the leader's.
-    pub async fn get_shards_data(&self, request: &GetShardsDataRequest) -> GetShardsDataResponse {
+/// Answers the requests of target groups. Cheap to clone.
+///
+/// Each method takes this node's replica of the group that the request names, or `None` if it hosts none.
+#[derive(Clone)]
+pub struct MoveSource {
+    /// The node's shared move state.
+    pub moves: ShardMoves,
+    /// The node's environment.
+    pub env: Environment,
+}
+
+impl MoveSource {
+    /// Returns the next chunk. Any replica that has applied the move's configuration can read a chunk from its
+    /// local state, but only the leader can seal the shard.
+    pub async fn get_shards_data(
+        &self,
+        group: Option<Group<ShardKv>>,
+        request: &GetShardsDataRequest,
+    ) -> GetShardsDataResponse {
         let gid = GroupId(request.gid);
-        let Some(group) = self.replicas().shards(gid) else {
+        let Some(group) = group else {
             return refused(Code::NotReady, "this node hosts no replica of the group");
         };
         if request.leader && !group.is_leader() {
@@ -28,10 +45,10 @@ impl Commands {
                 ..refused(Code::WrongLeader, "another replica leads: ask it")
             };
         }
-        let first = transfer(&group, request).await;
+        let first = read_chunk(&group, request);
         let answer = match first {
             Ok(TransferAnswer::SealFirst) => match self.seal(&group, request).await {
-                Ok(()) => transfer(&group, request).await,
+                Ok(()) => read_chunk(&group, request),
                 Err(reply) => return from_reply(reply),
             },
             answer => answer,
@@ -39,9 +56,9 @@ impl Commands {
         match answer {
             Ok(TransferAnswer::Chunk(chunk)) => {
                 if chunk.is_sealed() {
-                    self.replicas().node().brake.release(gid, ShardId(request.shard));
+                    self.moves.write_throttle.release(gid, ShardId(request.shard));
                 } else {
-                    self.slow_down(gid, request);
+                    self.throttle_writers(gid, request);
                 }
                 let chunk = chunk.to_bytes();
                 let crc32c = crc32c::crc32c(&chunk);
@@ -55,7 +72,7 @@ impl Commands {
                 }
             }
             Ok(TransferAnswer::OutDated) => {
-                self.seen(mark::STALE_CONFIG_REFUSED);
+                self.env.faults.seen(mark::STALE_CONFIG_REFUSED);
                 refused(Code::OutDated, "the move is over here")
             }
             Ok(TransferAnswer::NotReady) => refused(Code::NotReady, "not at that configuration yet"),
@@ -64,15 +81,15 @@ impl Commands {
         }
     }
 
-    // A move that cannot catch up with the shard's writers slows them down. Only a move: whoever else asks is answered no chunk.
-    fn slow_down(&self, gid: GroupId, request: &GetShardsDataRequest) {
+    // Called only after a chunk was read, so a request that does not belong to a current move throttles nothing.
+    fn throttle_writers(&self, gid: GroupId, request: &GetShardsDataRequest) {
         let Some(cursor) = request.cursor.as_ref().filter(|cursor| cursor.phase() == TransferPhase::Delta)
         else {
             return;
         };
-        let (node, shard) = (self.replicas().node(), ShardId(request.shard));
-        let rate = node.loads.write_rate(shard);
-        node.brake.round(gid, shard, ConfigNum(request.config), cursor.rounds, rate);
+        let shard = ShardId(request.shard);
+        let rate = self.moves.loads.write_rate(shard);
+        self.moves.write_throttle.round(gid, shard, ConfigNum(request.config), cursor.rounds, rate);
     }
 
     async fn seal(&self, group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Result<(), Reply> {
@@ -82,19 +99,23 @@ impl Commands {
             cursor: request.cursor.clone(),
             now_ms: group.stamp().await,
         };
-        self.commit(group, command::Kind::Seal(seal)).await.inspect(|()| self.seen(mark::MOVE_SEALED))
+        commit(group, command::Kind::Seal(seal)).await.inspect(|()| self.env.faults.seen(mark::MOVE_SEALED))
     }
 
-    /// The old owner deletes; repeats answer as the first time.
-    pub async fn delete_shards_data(&self, request: &DeleteShardsDataRequest) -> DeleteShardsDataResponse {
-        let Some(group) = self.replicas().shards(GroupId(request.gid)) else {
+    /// Deletes a shard that the target has installed. Idempotent.
+    pub async fn delete_shards_data(
+        &self,
+        group: Option<Group<ShardKv>>,
+        request: &DeleteShardsDataRequest,
+    ) -> DeleteShardsDataResponse {
+        let Some(group) = group else {
             let message = "this node hosts no replica of the group".to_owned();
             return DeleteShardsDataResponse { code: Code::NotReady.into(), hint: None, message };
         };
         let at = command::AtConfig { shard: request.shard, config: request.config };
-        match self.commit(&group, command::Kind::DeleteShards(at)).await {
+        match commit(&group, command::Kind::DeleteShards(at)).await {
             Ok(()) => {
-                self.seen(mark::MOVE_DELETED);
+                self.env.faults.seen(mark::MOVE_DELETED);
                 DeleteShardsDataResponse { code: Code::Ok.into(), hint: None, message: String::new() }
             }
             Err(reply) => {
@@ -102,21 +123,20 @@ impl Commands {
             }
         }
     }
-
-    async fn commit(&self, group: &Group<ShardKv>, kind: command::Kind) -> Result<(), Reply> {
-        let response = group.propose(Command { kind: Some(kind) }).await;
-        let reply = match response {
-            Ok(response) => response.reply.unwrap_or_default(),
-            Err(error) => propose_refusal(group.id().gid, error),
-        };
-        if reply.code() == Code::Ok { Ok(()) } else { Err(reply) }
-    }
 }
 
-async fn transfer(
-    group: &Group<ShardKv>,
-    request: &GetShardsDataRequest,
-) -> Result<TransferAnswer, ReadError> {
+async fn commit(group: &Group<ShardKv>, kind: command::Kind) -> Result<(), Reply> {
+    let response = group.propose(Command { kind: Some(kind) }).await;
+    let reply = match response {
+        Ok(response) => response
+            .reply
+            .unwrap_or_else(|| Reply::refused(Code::Timeout, "the state machine returned no reply")),
+        Err(error) => propose_refusal(group.id().gid, error),
+    };
+    if reply.code() == Code::Ok { Ok(()) } else { Err(reply) }
+}
+
+fn read_chunk(group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Result<TransferAnswer, ReadError> {
     let asked = usize::try_from(request.bytes_max).unwrap_or(usize::MAX);
     let query = Query::Transfer {
         shard: ShardId(request.shard),
@@ -125,10 +145,9 @@ async fn transfer(
         seal: request.seal,
         bytes_max: if asked == 0 { CHUNK_BYTES } else { asked.min(MESSAGE_BYTES_MAX / 4) },
     };
-    let answer = if request.gently { group.read_local_gently(query).await } else { group.read_local(query) };
-    match answer? {
+    match group.read_local(query)? {
         Answer::Transfer(answer) => Ok(answer),
-        _ => Err(ReadError::Failed("it has answered another question".to_owned())),
+        _ => Err(ReadError::Failed("the state machine returned the wrong kind of answer".to_owned())),
     }
 }
 

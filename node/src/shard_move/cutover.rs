@@ -1,0 +1,46 @@
+//! Tracks the shards whose final chunk is in this node's proposal queue.
+//!
+//! A write that is proposed after the final chunk is applied after it, when the shard already serves. So the
+//! shard's writers need not wait for the chunk to commit, which shortens the cutover by one Raft round trip.
+//!
+//! This is only a hint. A write that is applied too early is refused by the state machine, as usual.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use flotilla_types::{GroupId, ShardId};
+use tokio::sync::watch;
+
+/// The cutovers in progress on this node, by target group and shard. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Cutovers(Arc<watch::Sender<BTreeSet<(GroupId, ShardId)>>>);
+
+/// Ends a cutover when it is dropped, which happens once the final chunk is applied or its proposal fails.
+pub struct CutoverGuard {
+    cutovers: Cutovers,
+    key: (GroupId, ShardId),
+}
+
+impl Drop for CutoverGuard {
+    fn drop(&mut self) {
+        self.cutovers.0.send_if_modified(|cutovers| cutovers.remove(&self.key));
+    }
+}
+
+impl Cutovers {
+    /// Records that the final chunk of `shard` is in the proposal queue of group `gid`.
+    pub fn begin(&self, gid: GroupId, shard: ShardId) -> CutoverGuard {
+        self.0.send_if_modified(|cutovers| cutovers.insert((gid, shard)));
+        CutoverGuard { cutovers: self.clone(), key: (gid, shard) }
+    }
+
+    /// Returns whether the final chunk of `shard` is in the proposal queue of group `gid`.
+    pub fn has(&self, gid: GroupId, shard: ShardId) -> bool {
+        self.0.borrow().contains(&(gid, shard))
+    }
+
+    /// Subscribes to the set of cutovers.
+    pub fn watch(&self) -> watch::Receiver<BTreeSet<(GroupId, ShardId)>> {
+        self.0.subscribe()
+    }
+}

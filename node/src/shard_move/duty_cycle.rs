@@ -1,0 +1,78 @@
+//! The duty cycle of a move: while there is client traffic, the base copy pauses between chunks.
+//!
+//! The pause is proportional to the time that the last chunk took, so a move backs off further on a busy
+//! machine. The delta phase never pauses, because it has to outrun the writers.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The share of time during which a base copy works while there is client traffic.
+const DUTY_PERCENT: u32 = 80;
+/// The longest pause. It is shorter than the rate limiter's burst, so the two delays do not add up.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// The duty cycle of one move. It assumes client traffic until two consecutive chunks show none.
+#[derive(Default)]
+pub struct DutyCycle {
+    /// When work on the current chunk began.
+    resumed_at: Option<Instant>,
+    /// The number of client operations that this node had received by then.
+    local_ops: Option<u64>,
+    /// The applied index of the source replica that sent the last chunk.
+    source_applied: Option<u64>,
+    local_is_idle: bool,
+    source_has_writes: bool,
+}
+
+impl DutyCycle {
+    /// Begins the next chunk, and returns how long to pause before requesting it.
+    ///
+    /// `local_ops` is the number of client operations that this node has received so far.
+    pub fn begin_chunk(&mut self, local_ops: u64, is_base_copy: bool) -> Duration {
+        self.local_is_idle = self.local_ops.replace(local_ops) == Some(local_ops);
+        let pause = match self.resumed_at {
+            Some(resumed_at) if is_base_copy && !self.is_idle() => {
+                (resumed_at.elapsed() * (100 - DUTY_PERCENT) / DUTY_PERCENT).min(PAUSE_MAX)
+            }
+            _ => Duration::ZERO,
+        };
+        self.resumed_at = Some(Instant::now() + pause);
+        pause
+    }
+
+    /// Records the applied index that the source sent with a chunk. It grows while the source takes writes.
+    pub fn observe_source(&mut self, applied: u64) {
+        self.source_has_writes = self.source_applied.replace(applied).is_some_and(|before| applied > before);
+    }
+
+    /// Returns whether neither this node nor the source group had client traffic during the last chunk.
+    pub fn is_idle(&self) -> bool {
+        self.local_is_idle && !self.source_has_writes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_base_copy_with_client_traffic_pauses() {
+        let mut cycle = DutyCycle::default();
+        assert_eq!(cycle.begin_chunk(0, true), Duration::ZERO);
+        assert!(!cycle.is_idle(), "nothing is known about traffic yet");
+        let mut pause_ms_after = async |work_ms, local_ops, source_applied, is_base_copy| {
+            tokio::time::advance(Duration::from_millis(work_ms)).await;
+            cycle.observe_source(source_applied);
+            let pause = cycle.begin_chunk(local_ops, is_base_copy);
+            tokio::time::advance(pause).await;
+            pause.as_millis()
+        };
+        assert_eq!(pause_ms_after(40, 0, 7, true).await, 0, "no traffic");
+        assert_eq!(pause_ms_after(40, 1, 7, true).await, 10, "traffic on this node");
+        assert_eq!(pause_ms_after(40, 1, 8, true).await, 10, "writes at the source");
+        assert_eq!(pause_ms_after(40, 1, 8, true).await, 0, "the traffic has ended");
+        assert_eq!(pause_ms_after(9000, 2, 9, true).await, PAUSE_MAX.as_millis());
+        assert_eq!(pause_ms_after(40, 3, 10, false).await, 0, "the delta phase");
+    }
+}

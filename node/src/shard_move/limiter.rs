@@ -1,0 +1,303 @@
+//! The limits on moves into this node: concurrent moves, bytes per second, and the size of a chunk.
+//!
+//! The cluster settings override the node's own limits. A change takes effect at once, also for a waiting chunk.
+//!
+//! A move holds a slot from its first chunk until the seal. If moves took turns chunk by chunk instead, each would
+//! accumulate changes for as long as all of them take. A move loses its slot when a chunk fails, so two groups
+//! that wait for each other's shards cannot deadlock.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_env::RateLimiter;
+use flotilla_proto::kv_v1::{TransferCursor, TransferPhase};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
+
+use super::MoveKey;
+use crate::topology::Topology;
+
+/// The size of a base-copy chunk while there is client traffic. Writes to the target group queue behind each
+/// chunk in the Raft log, so this trades their tail latency against the speed of the move.
+const BUSY_BASE_CHUNK_BYTES: usize = 2 * 1024 * 1024;
+/// The same for sessions and changes, which are applied row by row instead of being ingested as an SST.
+const BUSY_DELTA_CHUNK_BYTES: usize = 256 * 1024;
+/// The same once a round of changes has failed to shrink: small chunks would spend most of their time queueing.
+const CATCH_UP_CHUNK_BYTES: usize = 1024 * 1024;
+/// How long a slot stays reserved between two chunks. After that, the move's leader has probably changed.
+const KEEP: Duration = Duration::from_secs(1);
+/// A chunk is charged to the rate limit in slices, this many per second. The rate limiter does not refund a
+/// cancelled wait, so this bounds what a cancelled move costs the others.
+const SLICES_PER_SECOND: u64 = 20;
+
+/// The permission to copy one shard.
+pub type Slot = OwnedSemaphorePermit;
+
+/// Limits on the moves into one node.
+#[derive(Clone, Copy, Debug)]
+pub struct MoveLimits {
+    /// The maximum number of concurrent moves.
+    pub moves_max: usize,
+    /// The maximum rate of all moves together; 0 means no limit.
+    pub bytes_per_second: u64,
+    /// The maximum size of a chunk, which a move uses while there is no client traffic.
+    pub chunk_bytes: usize,
+}
+
+/// Enforces [`MoveLimits`]. Cheap to clone.
+#[derive(Clone)]
+pub struct MoveLimiter(Arc<Inner>);
+
+struct Inner {
+    topology: Topology,
+    own: MoveLimits,
+    slots: Arc<Semaphore>,
+    /// The current number of slots, including those in use.
+    slots_now: Mutex<usize>,
+    /// The slots of moves that are between two chunks, and since when.
+    kept: Mutex<BTreeMap<MoveKey, (Slot, Instant)>>,
+    rate: RateLimiter,
+}
+
+impl MoveLimiter {
+    /// Creates a limiter that applies `own` where the cluster settings in `topology` do not override it.
+    pub fn new(topology: Topology, own: MoveLimits) -> Self {
+        Self(Arc::new(Inner {
+            topology,
+            own,
+            slots: Arc::new(Semaphore::new(own.moves_max)),
+            slots_now: Mutex::new(own.moves_max),
+            kept: Mutex::default(),
+            rate: RateLimiter::new(own.bytes_per_second),
+        }))
+    }
+
+    fn limits(&self) -> MoveLimits {
+        let settings = self.0.topology.now().directory.settings.unwrap_or_default();
+        let own = self.0.own;
+        let moves_max = settings.moves_max.and_then(|moves| usize::try_from(moves).ok());
+        MoveLimits {
+            moves_max: moves_max.unwrap_or(own.moves_max).max(1),
+            bytes_per_second: settings.move_bytes_per_second.unwrap_or(own.bytes_per_second),
+            ..own
+        }
+    }
+
+    /// Waits for a slot. Callers are served in order of arrival.
+    pub(super) async fn acquire_slot(&self) -> Option<Slot> {
+        let mut acquire = pin!(self.0.slots.clone().acquire_owned());
+        loop {
+            self.resize(self.limits().moves_max);
+            self.0.kept.lock().retain(|_, (_, since)| since.elapsed() < KEEP);
+            if let Ok(slot) = timeout(KEEP, acquire.as_mut()).await {
+                return slot.ok();
+            }
+        }
+    }
+
+    /// Reserves `slot` for the move's next chunk, unless the limit has been lowered below the number of slots.
+    pub(super) fn keep_slot(&self, key: MoveKey, slot: Slot) {
+        let wanted = self.limits().moves_max;
+        let mut now = self.0.slots_now.lock();
+        if *now > wanted {
+            *now -= 1;
+            slot.forget();
+        } else {
+            self.0.kept.lock().insert(key, (slot, Instant::now()));
+        }
+    }
+
+    /// Takes the slot that is reserved for the move. Dropping the slot frees it.
+    pub(super) fn take_slot(&self, key: MoveKey) -> Option<Slot> {
+        self.0.kept.lock().remove(&key).map(|(slot, _)| slot)
+    }
+
+    /// Returns the number of moves that hold a slot.
+    pub(super) fn slots_in_use(&self) -> usize {
+        self.0.slots_now.lock().saturating_sub(self.0.slots.available_permits())
+    }
+
+    fn resize(&self, wanted: usize) {
+        let mut now = self.0.slots_now.lock();
+        if wanted > *now {
+            self.0.slots.add_permits(wanted - *now);
+            *now = wanted;
+        } else if wanted < *now {
+            // Slots that are in use are removed by `keep_slot`.
+            *now -= self.0.slots.forget_permits(*now - wanted);
+        }
+    }
+
+    /// Waits until `bytes` more bytes fit the rate limit.
+    pub(super) async fn acquire_bytes(&self, bytes: u64) {
+        let (mut topology, mut remaining) = (self.0.topology.watch(), bytes);
+        while remaining > 0 {
+            let rate = self.limits().bytes_per_second;
+            self.0.rate.set_rate(rate);
+            if rate == 0 {
+                return;
+            }
+            let slice = remaining.min(rate.div_ceil(SLICES_PER_SECOND));
+            let rate_changed = topology.wait_for(|known| {
+                let set = known.directory.settings.and_then(|settings| settings.move_bytes_per_second);
+                set.unwrap_or(self.0.own.bytes_per_second) != rate
+            });
+            tokio::select! {
+                biased;
+                () = self.0.rate.acquire(slice) => remaining -= slice,
+                true = async { rate_changed.await.is_ok() } => {}
+            }
+        }
+    }
+
+    /// Returns the size of the chunk to request at `cursor`. `is_idle` means that there is no client traffic.
+    pub(super) fn chunk_bytes(&self, cursor: &TransferCursor, is_idle: bool) -> usize {
+        let MoveLimits { moves_max, bytes_per_second, chunk_bytes } = self.limits();
+        let wanted = match cursor.phase() {
+            _ if is_idle => chunk_bytes,
+            TransferPhase::Rows => BUSY_BASE_CHUNK_BYTES,
+            // A round has failed to shrink, or the shard is sealed.
+            _ if cursor.rounds > 1 => CATCH_UP_CHUNK_BYTES,
+            _ => BUSY_DELTA_CHUNK_BYTES,
+        };
+        // Under a rate limit each move should still request two chunks a second, because the source's write
+        // throttle expires between rarer requests.
+        let rate = usize::try_from(bytes_per_second).ok().filter(|rate| *rate > 0).unwrap_or(usize::MAX);
+        wanted.min((rate / moves_max / 2).max(BUSY_DELTA_CHUNK_BYTES)).min(chunk_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+    use std::pin::Pin;
+    use std::sync::Arc;
+
+    use flotilla_proto::ctrl_v1::{ClusterSettings, Directory};
+    use flotilla_raft_store::{RocksDisk, RocksOptions};
+    use flotilla_types::{ConfigNum, GroupId, ShardId};
+
+    use super::*;
+
+    fn topology(name: &str) -> (PathBuf, Topology) {
+        let dir = std::env::temp_dir().join(format!("flotilla-limiter-{name}-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).expect("temporary directory");
+        let disk = Arc::new(RocksDisk::new(&RocksOptions::default()));
+        let topology = Topology::open(disk, &dir).expect("opens");
+        (dir, topology)
+    }
+
+    async fn is_waiting(turn: Pin<&mut impl Future<Output = Option<Slot>>>) -> bool {
+        timeout(Duration::from_millis(100), turn).await.is_err()
+    }
+
+    fn limiter(topology: &Topology, moves_max: usize, bytes_per_second: u64) -> MoveLimiter {
+        MoveLimiter::new(topology.clone(), MoveLimits { moves_max, bytes_per_second, chunk_bytes: 4 << 20 })
+    }
+
+    #[tokio::test]
+    async fn chunk_size_depends_on_traffic_phase_and_rate_limit() {
+        let (dir, topology) = topology("sizes");
+        let delta =
+            |rounds| TransferCursor { phase: TransferPhase::Delta.into(), rounds, ..Default::default() };
+        let (base, unlimited) = (TransferCursor::default(), limiter(&topology, 2, 0));
+        assert_eq!(unlimited.chunk_bytes(&base, true), 4 << 20);
+        assert_eq!(unlimited.chunk_bytes(&base, false), BUSY_BASE_CHUNK_BYTES);
+        let sizes = [1, 2, u32::MAX].map(|rounds| unlimited.chunk_bytes(&delta(rounds), false));
+        assert_eq!(sizes, [BUSY_DELTA_CHUNK_BYTES, CATCH_UP_CHUNK_BYTES, CATCH_UP_CHUNK_BYTES]);
+        let limited =
+            [1000, 2_000_000, u64::MAX].map(|rate| limiter(&topology, 2, rate).chunk_bytes(&delta(2), false));
+        assert_eq!(limited, [BUSY_DELTA_CHUNK_BYTES, 500_000, CATCH_UP_CHUNK_BYTES]);
+        let small = MoveLimiter::new(topology, MoveLimits { chunk_bytes: 100, ..unlimited.limits() });
+        assert_eq!(small.chunk_bytes(&delta(2), false), 100, "never more than the node's setting");
+        std::fs::remove_dir_all(&dir).expect("own directory");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cancelled_wait_does_not_delay_other_moves() {
+        let (dir, topology) = topology("cancel");
+        let limiter = limiter(&topology, 2, 1000);
+        assert!(timeout(Duration::from_secs(1), limiter.acquire_bytes(1 << 20)).await.is_err());
+        assert!(timeout(Duration::from_millis(200), limiter.acquire_bytes(100)).await.is_ok());
+        std::fs::remove_dir_all(&dir).expect("own directory");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shard_keeps_its_slot_from_chunk_to_chunk_until_none_comes() {
+        let (dir, topology) = topology("slots");
+        let limiter = limiter(&topology, 1, 0);
+        let key = |shard| MoveKey { gid: GroupId(1), config: ConfigNum(1), shard: ShardId(shard) };
+        let slot = limiter.acquire_slot().await.expect("it is free");
+        let mut other = pin!(limiter.acquire_slot());
+        assert!(is_waiting(other.as_mut()).await, "one at a time");
+        limiter.keep_slot(key(1), slot);
+        assert!(is_waiting(other.as_mut()).await, "between two chunks it is not free");
+        let slot = limiter.take_slot(key(1)).expect("it was kept");
+        assert!(limiter.take_slot(key(1)).is_none() && is_waiting(other.as_mut()).await);
+        // The shard is sealed, or a chunk failed.
+        drop(slot);
+        let slot = other.await.expect("its turn");
+        // The move of this one is led elsewhere from now on.
+        limiter.keep_slot(key(2), slot);
+        let start = Instant::now();
+        let slot = limiter.acquire_slot().await.expect("nobody took it up");
+        assert!(start.elapsed() <= 2 * KEEP, "{:?}", start.elapsed());
+        // A node that copies three at a time is told to copy one: two go without waiting for the end of their moves.
+        let set = |revision, moves_max| {
+            let settings = Some(ClusterSettings { moves_max, ..ClusterSettings::default() });
+            topology.learn(None, Some(Directory { revision, settings, ..Directory::default() }));
+        };
+        set(1, Some(3));
+        let all = [
+            slot,
+            limiter.acquire_slot().await.expect("a second"),
+            limiter.acquire_slot().await.expect("a third"),
+        ];
+        set(2, Some(1));
+        all.into_iter().zip(3..).for_each(|(slot, shard)| limiter.keep_slot(key(shard), slot));
+        assert_eq!((3..=5).filter(|shard| limiter.take_slot(key(*shard)).is_some()).count(), 1);
+        std::fs::remove_dir_all(&dir).expect("own directory");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cluster_settings_override_the_nodes_limits_at_once() {
+        let (dir, topology) = topology("settings");
+        let limiter = limiter(&topology, 2, 1000);
+        let set = |revision, move_bytes_per_second, moves_max| {
+            let settings = Some(ClusterSettings { move_bytes_per_second, moves_max, ..Default::default() });
+            topology.learn(None, Some(Directory { revision, settings, ..Directory::default() }));
+        };
+        let timed = async |bytes| {
+            let start = Instant::now();
+            limiter.acquire_bytes(bytes).await;
+            start.elapsed().as_millis()
+        };
+        assert_eq!(timed(1000).await, 1000, "the node's own");
+        set(1, Some(10_000), Some(3));
+        assert_eq!(timed(1000).await, 100, "the cluster's");
+        let held = [limiter.acquire_slot().await, limiter.acquire_slot().await, limiter.acquire_slot().await];
+        set(2, Some(0), Some(1));
+        assert_eq!(timed(1 << 40).await, 0, "no limit");
+        drop(held);
+        set(3, Some(u64::MAX), Some(1));
+        assert_eq!(timed(1 << 20).await, 0, "a huge limit");
+        let one = limiter.acquire_slot().await;
+        assert!(one.is_some() && limiter.0.slots.available_permits() == 0, "one at a time");
+        set(4, None, None);
+        assert!(limiter.acquire_slot().await.is_some(), "the node's own again");
+        assert_eq!(timed(500).await, 500);
+        // Whoever began under a low limit does not stay under it.
+        set(5, Some(1), None);
+        let raised = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            set(6, Some(0), None);
+        };
+        let start = Instant::now();
+        tokio::join!(limiter.acquire_bytes(1 << 30), limiter.acquire_bytes(1 << 30), raised);
+        assert!(start.elapsed() == Duration::from_secs(1), "{:?}", start.elapsed());
+        std::fs::remove_dir_all(&dir).expect("own directory");
+    }
+}

@@ -1,0 +1,69 @@
+//! The I/O side of a shard move. `flotilla-shardkv` decides what happens next; this module carries it out.
+//!
+//! ```text
+//!   target group's leader                               source group
+//!   executor -> target ---- GetShardsData ------------> source   (reads a chunk; seals the shard at the end)
+//!               target ---- DeleteShardsData ---------> source   (deletes the shard)
+//! ```
+//!
+//! Four mechanisms pace a move:
+//!
+//! 1. `limiter` bounds the number of concurrent moves into this node.
+//! 2. `limiter` also bounds their bytes per second.
+//! 3. `duty_cycle` pauses the base copy between chunks while there is client traffic.
+//! 4. `write_throttle` slows the writers of a shard whose move would not converge otherwise.
+//!
+//! Two optimisations save round trips: `prefetch` requests the next chunk while the current one commits, and
+//! `cutover` lets writes queue behind the final chunk. `progress` records statistics for operators.
+//!
+//! None of this state is replicated, and no guarantee depends on it. A new leader resumes a move from the
+//! cursor in the group's replicated state.
+
+mod cutover;
+mod duty_cycle;
+mod executor;
+mod limiter;
+mod prefetch;
+mod progress;
+mod source;
+mod target;
+mod write_throttle;
+
+pub use cutover::Cutovers;
+pub use executor::ShardKvExecutor;
+pub use limiter::{MoveLimiter, MoveLimits};
+pub use progress::{DELETING, MoveKey, MoveTracker, STEPS};
+pub use source::MoveSource;
+pub use target::MoveTarget;
+pub use write_throttle::WriteThrottle;
+
+use crate::balance::Loads;
+use crate::topology::Topology;
+
+/// The state that all shard moves on one node share. Cheap to clone.
+#[derive(Clone)]
+pub struct ShardMoves {
+    /// Statistics of the moves into groups that this node leads.
+    pub progress: MoveTracker,
+    /// The limits on moves into this node.
+    pub limiter: MoveLimiter,
+    /// Slows the writers of shards that move away from this node.
+    pub write_throttle: WriteThrottle,
+    /// The shards whose final chunk has been proposed on this node.
+    pub cutovers: Cutovers,
+    /// The node's operation counters, which tell a move how much client traffic there is.
+    loads: Loads,
+}
+
+impl ShardMoves {
+    /// Creates the state. `limits` apply where the cluster settings in `topology` do not override them.
+    pub fn new(topology: Topology, loads: Loads, limits: MoveLimits) -> Self {
+        Self {
+            progress: MoveTracker::default(),
+            limiter: MoveLimiter::new(topology, limits),
+            write_throttle: WriteThrottle::default(),
+            cutovers: Cutovers::default(),
+            loads,
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! The target group's side of a move: pulls the shard chunk by chunk, then tells the source to delete it.
+
+use std::collections::BTreeMap;
+
+use flotilla_env::Environment;
+use flotilla_env::failpoints::site;
+use flotilla_proto::ctrl_v1::ShardConfig;
+use flotilla_proto::kv_v1::{
+    Chunk, Code, DeleteShardsDataRequest, GetShardsDataRequest, GetShardsDataResponse, ShardPhase,
+    TransferAnswer, TransferCursor, TransferPhase,
+};
+use flotilla_raft_store::Group;
+use flotilla_shardkv::{Outcome, ShardKv};
+use flotilla_types::mutants::{self, Bug};
+use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::cutover::CutoverGuard;
+use super::duty_cycle::DutyCycle;
+use super::limiter::Slot;
+use super::prefetch::Prefetcher;
+use super::{MoveKey, ShardMoves};
+use crate::peers::Peers;
+use crate::reconcile::Failure;
+use crate::topology::Topology;
+
+/// Pulls shards into one replica while it leads its group.
+pub struct MoveTarget {
+    group: Group<ShardKv>,
+    env: Environment,
+    topology: Topology,
+    peers: Peers,
+    moves: ShardMoves,
+    prefetcher: Prefetcher,
+    pulls: Mutex<BTreeMap<ShardId, PullState>>,
+}
+
+/// What is remembered between the chunks of one shard.
+#[derive(Default)]
+struct PullState {
+    duty_cycle: DutyCycle,
+    /// Whether the chunk that arrived last is the move's final one.
+    has_final_chunk: bool,
+}
+
+impl MoveTarget {
+    /// Creates the target side for the replica `group`. It reaches source groups through `peers`.
+    pub fn new(
+        group: Group<ShardKv>,
+        env: Environment,
+        topology: Topology,
+        peers: Peers,
+        moves: ShardMoves,
+    ) -> Self {
+        Self {
+            group,
+            env,
+            topology,
+            peers,
+            moves,
+            prefetcher: Prefetcher::default(),
+            pulls: Mutex::default(),
+        }
+    }
+
+    /// Fetches the chunk at `cursor` from group `from`. With `seal`, the source first stops serving the shard.
+    pub(super) async fn pull(
+        &self,
+        shard: ShardId,
+        config: ConfigNum,
+        from: GroupId,
+        cursor: TransferCursor,
+        seal: bool,
+    ) -> Result<Outcome, Failure> {
+        self.fail_if_unreachable(from, seal)?;
+        // A group is torn down only after it has settled its moves. This group is still pulling, so the move
+        // was rolled back.
+        if self.topology.now().directory.departed(from.get(), config.previous().get()) {
+            return Ok(Outcome::Transfer(TransferAnswer::OutDated));
+        }
+        let key = self.key(shard, config);
+        let slot = self.acquire_slot(key, from, &cursor, seal).await;
+        // The wait for the slot may have been long.
+        self.fail_if_unreachable(from, seal)?;
+        let request = self.paced_request(key, from, cursor, seal).await;
+        let Some(chunk) = self.fetch(key, from, request).await? else {
+            return Ok(Outcome::Transfer(TransferAnswer::OutDated));
+        };
+        self.with_state(shard, |state| state.has_final_chunk = chunk.last.is_some());
+        if chunk.last.is_some() && mutants::is(Bug::DeleteBeforeInstall) {
+            drop(self.delete_at_source(shard, config, from).await);
+        }
+        if let Some(slot) = slot {
+            self.moves.limiter.keep_slot(key, slot);
+        }
+        Ok(Outcome::Transfer(TransferAnswer::Chunk(chunk)))
+    }
+
+    // An unreachable source must not occupy slots that other moves could use. A seal request holds no slot, and
+    // writers may be waiting for it, so it is always attempted.
+    fn fail_if_unreachable(&self, from: GroupId, seal: bool) -> Result<(), Failure> {
+        match !seal && self.peers.is_silent(from) {
+            true => Err(Failure(format!("group {from} did not answer a moment ago"))),
+            false => Ok(()),
+        }
+    }
+
+    // A move holds its slot until the seal. A move in the delta phase that has no slot skips the queue: waiting
+    // would grow its backlog and lengthen the cutover.
+    async fn acquire_slot(
+        &self,
+        key: MoveKey,
+        from: GroupId,
+        cursor: &TransferCursor,
+        seal: bool,
+    ) -> Option<Slot> {
+        let kept = self.moves.limiter.take_slot(key);
+        if seal {
+            return None;
+        }
+        if kept.is_some() || cursor.phase() == TransferPhase::Delta {
+            return kept;
+        }
+        self.unless_rolled_back(key, from, self.moves.limiter.acquire_slot()).await.flatten()
+    }
+
+    // Waits out the duty cycle's pause, then builds the request for the next chunk.
+    async fn paced_request(
+        &self,
+        key: MoveKey,
+        from: GroupId,
+        cursor: TransferCursor,
+        seal: bool,
+    ) -> GetShardsDataRequest {
+        let (local_ops, is_base_copy) = (self.moves.loads.total(), cursor.phase() == TransferPhase::Rows);
+        let (pause, is_idle) = self.with_state(key.shard, |state| {
+            state.has_final_chunk = false;
+            (state.duty_cycle.begin_chunk(local_ops, is_base_copy), state.duty_cycle.is_idle())
+        });
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        let chunk_bytes = self.moves.limiter.chunk_bytes(&cursor, is_idle) as u64;
+        GetShardsDataRequest {
+            gid: from.get(),
+            shard: key.shard.get(),
+            config: key.config.get(),
+            leader: cursor.phase() == TransferPhase::Delta,
+            cursor: Some(cursor),
+            seal,
+            bytes_max: self.env.faults.choose(site::TINY_TRANSFER_CHUNK, chunk_bytes, 1),
+            chunks_max: 1,
+        }
+    }
+
+    // Returns the requested chunk, or `None` if the source is past this move.
+    async fn fetch(
+        &self,
+        key: MoveKey,
+        from: GroupId,
+        request: GetShardsDataRequest,
+    ) -> Result<Option<Chunk>, Failure> {
+        self.moves.progress.asking(key, from, request.seal, self.env.clock.now_ms());
+        let response = match self.prefetcher.take(&request).await {
+            Some(response) => response?,
+            None => self.send(from, request.clone()).await?,
+        };
+        self.with_state(key.shard, |state| state.duty_cycle.observe_source(response.applied));
+        let bytes = response.chunk.len();
+        let Some(chunk) = decode_chunk(from, response)? else { return Ok(None) };
+        self.moves.progress.received(key, &chunk, bytes);
+        // After the seal the shard's writers are waiting, so the rate limit no longer applies.
+        if !request.seal {
+            self.unless_rolled_back(key, from, self.moves.limiter.acquire_bytes(bytes as u64)).await;
+        }
+        if let Some(next) = next_base_cursor(&chunk) {
+            let next = GetShardsDataRequest { cursor: Some(next), ..request };
+            let machine = self.group.machine();
+            let is_pulling = |shard| machine.phase(shard) == ShardPhase::Pulling;
+            self.prefetcher.start(&self.env.spawner, next.clone(), is_pulling, self.send(from, next));
+        }
+        Ok(Some(chunk))
+    }
+
+    fn send(
+        &self,
+        from: GroupId,
+        request: GetShardsDataRequest,
+    ) -> impl Future<Output = Result<GetShardsDataResponse, Failure>> + Send + use<> {
+        let (peers, config) = (self.peers.clone(), ConfigNum(request.config).previous());
+        async move { peers.ask(from, config, |peer| peer.get_shards_data(request.clone())).await }
+    }
+
+    // Awaits `waiting`, but stops early if a later configuration returns the shard to the source. The source
+    // then reports the rollback in its answer to the next request.
+    async fn unless_rolled_back<T>(
+        &self,
+        key: MoveKey,
+        from: GroupId,
+        waiting: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut known = self.topology.watch();
+        let is_back = |config: &ShardConfig| config.number() > key.config && config.owner(key.shard) == from;
+        let rolled_back = async { drop(known.wait_for(|known| is_back(&known.config)).await) };
+        tokio::select! {
+            biased;
+            done = waiting => Some(done),
+            () = rolled_back => None,
+        }
+    }
+
+    /// Returns the cursor after `chunk` if the next chunk should be proposed before this one has committed.
+    ///
+    /// Only a single move without client traffic is pipelined. Client writes should queue behind at most one
+    /// chunk, and several moves saturate the disk without pipelining.
+    pub(super) fn pipelined_cursor(&self, chunk: &Chunk) -> Option<TransferCursor> {
+        let cursor = next_base_cursor(chunk)?;
+        let is_idle = self.with_state(ShardId(chunk.shard), |state| state.duty_cycle.is_idle());
+        let is_alone = self.moves.limiter.slots_in_use() <= 1;
+        (is_idle && is_alone || self.env.faults.fires(site::HASTY_MOVE)).then_some(cursor)
+    }
+
+    /// Called when a chunk has been proposed. If it is the final one, lets the shard's writes queue behind it.
+    pub(super) fn begin_cutover(&self, shard: ShardId) -> Option<CutoverGuard> {
+        let is_final = self.pulls.lock().get(&shard).is_some_and(|state| state.has_final_chunk);
+        is_final.then(|| self.moves.cutovers.begin(self.group.id().gid, shard))
+    }
+
+    /// Called when the outcome of [`Self::pull`] has been applied.
+    pub(super) fn chunk_committed(&self, shard: ShardId, config: ConfigNum) {
+        let key = self.key(shard, config);
+        self.moves.progress.committed(key);
+        if self.group.machine().phase(shard) != ShardPhase::Pulling {
+            drop(self.moves.limiter.take_slot(key));
+            self.pulls.lock().remove(&shard);
+            // This does nothing if the shard has arrived: `committed` has ended the move then.
+            self.moves.progress.end(key, "taken back");
+        }
+    }
+
+    /// Called when fetching or committing a chunk has failed.
+    pub(super) fn chunk_failed(&self, shard: ShardId, config: ConfigNum, failure: &Failure) {
+        let key = self.key(shard, config);
+        drop(self.moves.limiter.take_slot(key));
+        self.pulls.lock().remove(&shard);
+        self.moves.progress.failed(key, &failure.0, self.env.clock.now_ms());
+    }
+
+    /// Tells the source group `from` to delete a shard that has arrived.
+    pub(super) async fn delete_at_source(
+        &self,
+        shard: ShardId,
+        config: ConfigNum,
+        from: GroupId,
+    ) -> Result<Outcome, Failure> {
+        // A group is torn down only after it has settled everything, including this deletion.
+        if self.topology.now().directory.departed(from.get(), config.previous().get()) {
+            return Ok(Outcome::SourceDeleted);
+        }
+        let request = DeleteShardsDataRequest { gid: from.get(), shard: shard.get(), config: config.get() };
+        let answer = self.peers.ask(from, config.previous(), |peer| peer.delete_shards_data(request)).await?;
+        match known_code(from, answer.code)? {
+            Code::Ok => Ok(Outcome::SourceDeleted),
+            code => Err(Failure(format!("group {from} answered {code:?}: {}", answer.message))),
+        }
+    }
+
+    /// Called when the outcome of [`Self::delete_at_source`] has been applied.
+    pub(super) fn delete_committed(&self, shard: ShardId, config: ConfigNum) {
+        self.moves.progress.deleted(self.key(shard, config));
+    }
+
+    /// Called when [`Self::delete_at_source`], or committing its outcome, has failed.
+    pub(super) fn delete_failed(&self, shard: ShardId, config: ConfigNum, from: GroupId, failure: &Failure) {
+        self.moves.progress.not_deleted(self.key(shard, config), from, &failure.0, self.env.clock.now_ms());
+    }
+
+    fn key(&self, shard: ShardId, config: ConfigNum) -> MoveKey {
+        MoveKey { gid: self.group.id().gid, config, shard }
+    }
+
+    fn with_state<T>(&self, shard: ShardId, access: impl FnOnce(&mut PullState) -> T) -> T {
+        access(self.pulls.lock().entry(shard).or_default())
+    }
+}
+
+/// Returns where the chunk after `chunk` starts, if that is still in the base copy of rows or sessions.
+fn next_base_cursor(chunk: &Chunk) -> Option<TransferCursor> {
+    chunk.next.clone().filter(|next| next.phase() != TransferPhase::Delta)
+}
+
+fn known_code(from: GroupId, code: i32) -> Result<Code, Failure> {
+    Code::try_from(code).map_err(|_| Failure(format!("group {from} answered with the unknown code {code}")))
+}
+
+/// Returns the chunk in `response`, or `None` if the source is past the move.
+fn decode_chunk(from: GroupId, response: GetShardsDataResponse) -> Result<Option<Chunk>, Failure> {
+    match known_code(from, response.code)? {
+        Code::Ok => {}
+        Code::OutDated => return Ok(None),
+        Code::NotReady => return Err(Failure(format!("group {from} is not ready: {}", response.message))),
+        code => return Err(Failure(format!("group {from} answered {code:?}: {}", response.message))),
+    }
+    if crc32c::crc32c(&response.chunk) != response.crc32c {
+        return Err(Failure(format!("a chunk from group {from} arrived damaged")));
+    }
+    Chunk::decode_from(response.chunk).map(Some).map_err(|error| Failure(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_code_or_a_wrong_checksum_is_a_failure() {
+        let chunk = Chunk { shard: 3, ..Chunk::default() };
+        let bytes = chunk.to_bytes();
+        let decode = |code, crc32c| {
+            let response = GetShardsDataResponse { code, chunk: bytes.clone(), crc32c, ..Default::default() };
+            decode_chunk(GroupId(1), response)
+        };
+        let crc32c = crc32c::crc32c(&bytes);
+        assert_eq!(decode(Code::Ok.into(), crc32c), Ok(Some(chunk)));
+        assert!(decode(999, crc32c).is_err());
+        assert!(decode(Code::Ok.into(), !crc32c).is_err());
+    }
+}
