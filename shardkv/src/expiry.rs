@@ -3,7 +3,7 @@
 use flotilla_types::{EngineError, Reader, ShardId, Txn};
 
 use crate::api::command::Tick;
-use crate::api::{Code, Reply};
+use crate::api::{Code, Reply, RowKind};
 use crate::kv::{ShardKv, done};
 use crate::rows::{RowKey, Table};
 use crate::shard_txn::ShardTxn;
@@ -63,7 +63,8 @@ impl ShardTxn<'_, '_> {
                 return Ok(());
             }
             let place = self.place(&key)?;
-            self.change_data(&key, place, None)?;
+            self.set_data(&key, place, None);
+            self.log_change(RowKind::Data, &key, key.len())?;
         }
         Ok(())
     }

@@ -118,7 +118,7 @@ fn exported(shard: ShardId, state: &ShardState) -> Exported {
 fn read((key, value): (Bytes, Bytes), time_ms: u64, floor_ms: u64) -> Result<Option<ExportRow>, EngineError> {
     let (table, key) = (key[TABLE_PREFIX_BYTES - 1], key.slice(TABLE_PREFIX_BYTES..));
     if table == Table::Data as u8 {
-        let row = sound(DataRow::decode_stored(&value), "data")?;
+        let row = sound(DataRow::decode(&value), "data")?;
         let DataRow { version, expires_at_ms, value } = row;
         let expired = expires_at_ms != 0 && expires_at_ms <= time_ms;
         return Ok((!expired).then_some(ExportRow {

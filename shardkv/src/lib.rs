@@ -52,8 +52,7 @@
 //!   that has applied the seal sees none beyond the cursor.
 //! * A shard's write counter, time and session floor only grow, wherever the shard goes.
 //! * A lane's write is applied at most once: its row says so, or the floor forbids it. Refusals never touch a session.
-//! * Counts of keys, bytes and sessions are exact. Every index row has its row, and every row its index row (or, a
-//!   change row, a data row that names it).
+//! * Counts of keys, bytes and sessions are exact. Every index row has its row, and every row its index row.
 //! * While a group is frozen, nothing changes that a dump holds: neither rows of homes, nor counters, times or floors.
 //! * `open` over the rows gives a machine equal to the one that wrote them.
 //!
@@ -67,13 +66,14 @@
 //! # Where to read on
 //!
 //! [`api`] is what is asked and answered. [`rows`] lists every key in the engine, [`values`] and [`state`] what stands
-//! under them. A write goes through `write`, `session` and `stage`; a move through `adopt`, `notes` and `transfer` (the old owner),
+//! under them. A write goes through `write`, `session` and `stage`; a move through `adopt`, `transfer` (the old owner),
 //! `install` (the new one) and `moves` (seal, death, acknowledgement). What is refused while a cloud migration holds the
 //! group still stands in `freeze`; how a dump is read out in [`export`], and how one comes back in `restore`.
 
 mod actions;
 mod adopt;
 mod bulk;
+mod changelog;
 mod check;
 mod digest;
 mod expiry;
@@ -84,7 +84,6 @@ mod hint;
 mod install;
 mod kv;
 mod moves;
-mod notes;
 mod options;
 mod read;
 mod restore;

@@ -109,7 +109,7 @@ impl ShardKv {
                 page.page.next = Some(key);
                 break;
             }
-            let row = sound(DataRow::decode_stored(&value), "data")?;
+            let row = sound(DataRow::decode(&value), "data")?;
             match seen(&row, state.time_ms, now_ms) {
                 Seen::Due => return Ok(Answer::TickFirst(shard)),
                 Seen::Expired => page.passed += 1,

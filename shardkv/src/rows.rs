@@ -104,7 +104,7 @@ pub enum RowKey {
         /// Its number, from 1.
         number: u64,
     },
-    /// The number of the change of a session or of a deleted key; a data row names its own. Value: 8 bytes big endian.
+    /// The number of a row's change. Value: 8 bytes big endian. Rewritten with each change.
     ChangeOf {
         /// Where.
         home: Home,

@@ -100,7 +100,11 @@ impl ShardTxn<'_, '_> {
     ) -> Result<(), EngineError> {
         let lane = Lane::from(id);
         self.set_session(lane, before, Some(row));
-        self.note_session(lane)
+        // Otherwise nobody reads the lane's key, and it need not be made.
+        match self.is_leaving() {
+            true => self.log_change(RowKind::Session, &lane.key(), SessionRow::TYPICAL_BYTES),
+            false => Ok(()),
+        }
     }
 
     /// Removes rows at or below the floor, and the oldest if there are too many: a few at a time.
@@ -131,7 +135,7 @@ impl ShardTxn<'_, '_> {
         };
         self.raise_floor(row.issued_at_ms);
         self.set_session(lane, Some(&row), None);
-        self.forget_indexed_note(RowKind::Session, &lane.key())
+        self.remove_logged_change(RowKind::Session, &lane.key())
     }
 
     fn oldest_sessions(&self, max: usize) -> Result<Vec<(u64, Lane)>, EngineError> {

@@ -1,5 +1,5 @@
 //! A working copy of one shard while a command acts on it: its rows with their indexes and exact counts. Here every
-//! row of a shard is written, but for its [notes](crate::notes).
+//! row of a shard is written, except for its change log (see `changelog`).
 
 use bytes::Bytes;
 use flotilla_types::{ClientId, EngineError, Reader, ShardId, Txn};
@@ -69,17 +69,18 @@ impl ShardTxn<'_, '_> {
     /// A data row as stored, expired or not, and its place.
     pub(crate) fn data(&self, key: &Bytes) -> Result<(Place, Option<DataRow>), EngineError> {
         let mut place = self.vacant(key);
-        let Some(stored) = self.rows.get(&place.row_key)? else { return Ok((place, None)) };
-        place.before = Some(sound(Extent::of(&stored), "data")?);
-        Ok((place, Some(sound(DataRow::decode_stored(&stored), "data")?)))
+        let row = read_data(&*self.rows, &place.row_key)?;
+        place.before = row.as_ref().map(Extent::from);
+        Ok((place, row))
     }
 
     /// The place of a key, whatever is there.
     pub(crate) fn place(&self, key: &Bytes) -> Result<Place, EngineError> {
         let mut place = self.vacant(key);
         let mut found = None;
-        self.rows.look(&place.row_key, &mut |stored| found = Some(Extent::of(stored)))?;
-        place.before = found.map(|extent| sound(extent, "data")).transpose()?;
+        self.rows.look(&place.row_key, &mut |stored| found = Some(DataRow::decode_head(stored)))?;
+        let head = found.map(|head| sound(head, "data")).transpose()?;
+        place.before = head.map(|(expires_at_ms, bytes)| Extent { bytes, expires_at_ms });
         Ok(place)
     }
 
@@ -176,24 +177,21 @@ impl ShardTxn<'_, '_> {
 pub(crate) struct Place {
     row_key: Bytes,
     /// The row that is there.
-    pub(crate) before: Option<Extent>,
+    before: Option<Extent>,
 }
 
 /// What the counts and indexes must know of a data row that is replaced.
 #[derive(Clone, Copy)]
-pub(crate) struct Extent {
+struct Extent {
     /// The value's length.
     bytes: u64,
     /// The row's expiry.
     expires_at_ms: u64,
-    /// The number of its change row, if it names one.
-    pub(crate) note: Option<u64>,
 }
 
-impl Extent {
-    fn of(stored: &Bytes) -> Option<Self> {
-        let (expires_at_ms, bytes) = DataRow::decode_head(stored)?;
-        Some(Self { bytes, expires_at_ms, note: DataRow::note(stored) })
+impl From<&DataRow> for Extent {
+    fn from(row: &DataRow) -> Self {
+        Self { bytes: row.value.len() as u64, expires_at_ms: row.expires_at_ms }
     }
 }
 
@@ -212,5 +210,5 @@ pub(crate) fn read_session(
 /// A data row as stored, in any view, by the key of [`RowKey::Data`].
 pub(crate) fn read_data(rows: &dyn Reader, row_key: &[u8]) -> Result<Option<DataRow>, EngineError> {
     let Some(bytes) = rows.get(row_key)? else { return Ok(None) };
-    sound(DataRow::decode_stored(&bytes), "data").map(Some)
+    sound(DataRow::decode(&bytes), "data").map(Some)
 }

@@ -8,7 +8,7 @@ use flotilla_types::EngineError;
 use flotilla_types::limits::VALUE_BYTES_MAX;
 
 use crate::api::op::{Append, CompareAndSet, Expected, Kind, Put};
-use crate::api::{Code, Reply};
+use crate::api::{Code, Reply, RowKind};
 use crate::check::too_large;
 use crate::shard_txn::{Place, ShardTxn};
 use crate::values::DataRow;
@@ -207,7 +207,9 @@ impl Staging {
     pub(crate) fn commit(self, txn: &mut ShardTxn<'_, '_>) -> Result<(), EngineError> {
         txn.state.counter = self.counter;
         for (key, staged) in self.keys.in_order().filter(|(_, staged)| staged.changed) {
-            txn.change_data(&key, staged.place, staged.now.as_ref())?;
+            txn.set_data(&key, staged.place, staged.now.as_ref());
+            let value = staged.now.map_or(0, |row| DataRow::HEADER_BYTES + row.value.len());
+            txn.log_change(RowKind::Data, &key, key.len() + value)?;
         }
         Ok(())
     }

@@ -171,7 +171,7 @@ impl<'r> Cutter<'r> {
         let rows = self.rows;
         for row in rows.scan(&self.home.key(table, &[key]), &self.home.table_end(table)) {
             let (key, value) = row?;
-            let (key, value) = (key.slice(TABLE_PREFIX_BYTES..), travelling(kind, value));
+            let key = key.slice(TABLE_PREFIX_BYTES..);
             if !self.fits(&key, Some(&value)) {
                 return Ok(Some(key));
             }
@@ -301,8 +301,7 @@ impl<'r> Cutter<'r> {
             RowKind::Data => Table::Data,
             RowKind::Session => Table::Session,
         };
-        let stored = self.rows.get(&self.home.key(table, &[&change.key]))?;
-        Ok(stored.map(|stored| travelling(change.kind, stored)))
+        self.rows.get(&self.home.key(table, &[&change.key]))
     }
 
     // At least one row, however large.
@@ -341,10 +340,6 @@ impl<'r> Cutter<'r> {
             ..Chunk::default()
         }
     }
-}
-
-fn travelling(kind: RowKind, stored: Bytes) -> Bytes {
-    if kind == RowKind::Data { DataRow::without_note(stored) } else { stored }
 }
 
 /// What a row counts in a chunk.

@@ -6,12 +6,8 @@ use flotilla_types::EngineError;
 use crate::api::{Code, Reply, RowKind};
 use crate::rows::Input;
 
-/// The first byte of the values of this file.
+/// The first byte of every value of this file. Another one is a newer format.
 const FORMAT: u8 = 1;
-/// In its place before a data row that names its change row: see [`DataRow::encode_noted`].
-const NOTED: u8 = 2;
-/// That byte and the number.
-const NOTE_BYTES: usize = 9;
 /// A value's length that means "no value".
 const NONE: u32 = u32::MAX;
 
@@ -30,22 +26,9 @@ impl DataRow {
     /// How many bytes the layout adds to a value.
     pub const HEADER_BYTES: usize = 17;
 
-    /// The bytes in which it travels, and is stored as a rule.
+    /// The stored bytes.
     pub fn encode(&self) -> Vec<u8> {
-        self.encode_after(&[])
-    }
-
-    /// The bytes in which it is stored if it was written while its shard was leaving: `2 note(8)`, and the row. `note` is the number of its
-    /// change row. That means nothing in another home, so no row travels like this.
-    pub fn encode_noted(&self, note: u64) -> Vec<u8> {
-        let mut head = [NOTED; NOTE_BYTES];
-        head[1..].copy_from_slice(&note.to_be_bytes());
-        self.encode_after(&head)
-    }
-
-    fn encode_after(&self, head: &[u8]) -> Vec<u8> {
-        let mut out = Vec::with_capacity(head.len() + Self::HEADER_BYTES + self.value.len());
-        out.extend_from_slice(head);
+        let mut out = Vec::with_capacity(Self::HEADER_BYTES + self.value.len());
         out.push(FORMAT);
         out.extend_from_slice(&self.version.to_be_bytes());
         out.extend_from_slice(&self.expires_at_ms.to_be_bytes());
@@ -53,38 +36,23 @@ impl DataRow {
         out
     }
 
-    /// Reads a row that has travelled; the value shares its memory. None: not of this layout, as one with a note is not.
+    /// Reads stored bytes; the value shares their memory. None: not of this layout.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
-        Self::decode_stored(bytes).filter(|_| Self::note(bytes).is_none())
-    }
-
-    /// The same for a stored one, with a note or without.
-    pub fn decode_stored(bytes: &Bytes) -> Option<Self> {
-        let mut input = Self::fields(bytes)?;
+        let mut input = Input { bytes, at: 0 };
+        if input.byte()? != FORMAT {
+            return None;
+        }
         Some(Self { version: input.u64()?, expires_at_ms: input.u64()?, value: input.rest() })
     }
 
-    /// When a stored row expires and how long its value is. None: not of this layout.
+    /// When the row expires and how long its value is. None: not of this layout.
     pub(crate) fn decode_head(bytes: &Bytes) -> Option<(u64, u64)> {
-        let mut input = Self::fields(bytes)?;
+        let mut input = Input { bytes, at: 0 };
+        if input.byte()? != FORMAT {
+            return None;
+        }
         let (_version, expires_at_ms) = (input.u64()?, input.u64()?);
-        Some((expires_at_ms, (bytes.len() - input.at) as u64))
-    }
-
-    fn fields(bytes: &Bytes) -> Option<Input<'_>> {
-        let mut input = Input { bytes, at: Self::note(bytes).map_or(0, |_| NOTE_BYTES) };
-        (input.byte()? == FORMAT).then_some(input)
-    }
-
-    /// The number of a stored row's change row, if it names one.
-    pub fn note(stored: &[u8]) -> Option<u64> {
-        let [NOTED, number @ ..] = *stored.first_chunk::<NOTE_BYTES>()? else { return None };
-        Some(u64::from_be_bytes(number))
-    }
-
-    /// A stored row as it travels.
-    pub(crate) fn without_note(stored: Bytes) -> Bytes {
-        if Self::note(&stored).is_some() { stored.slice(NOTE_BYTES..) } else { stored }
+        Some((expires_at_ms, (bytes.len() - Self::HEADER_BYTES) as u64))
     }
 
     /// Whether its time has come.

@@ -83,23 +83,6 @@ fn a_write_reads_a_few_rows_however_many_there_are() {
 }
 
 #[test]
-fn in_a_move_a_key_that_has_a_row_costs_no_further_read() {
-    let engine = MemEngine::default();
-    let mut kv = ShardKv::open(&Options::new(GroupId(1), ConfigNum(1), 1), &engine.view()).expect("it opens");
-    let adopt = |num| std::iter::once(Kind::Adopt(ShardConfig { num, shards: vec![num] }));
-    round(&mut kv, &engine, adopt(1));
-    round(&mut kv, &engine, writes(0));
-    round(&mut kv, &engine, adopt(2));
-    // The same keys twice, then new ones.
-    let read = [50, 100, 101].map(|index| round(&mut kv, &engine, writes(index)));
-    assert_eq!(
-        read,
-        [300, 300, 400],
-        "the key, the session and its note; and a new key may have been deleted"
-    );
-}
-
-#[test]
 fn expiry_goes_on_behind_what_it_has_removed() {
     let mut options = Options::new(GroupId(1), ConfigNum(1), 1);
     options.limits.expire_keys_max = 2;

@@ -70,16 +70,6 @@ proptest! {
     }
 
     #[test]
-    fn a_row_with_a_note_is_read_only_where_it_is_stored(version: u64, note: u64, value in bytes()) {
-        let row = DataRow { version, expires_at_ms: !version, value };
-        let (plain, noted) = (Bytes::from(row.encode()), Bytes::from(row.encode_noted(note)));
-        prop_assert_eq!((DataRow::note(&plain), DataRow::note(&noted)), (None, Some(note)));
-        prop_assert_eq!(DataRow::decode(&noted), None);
-        prop_assert_eq!(DataRow::decode_stored(&noted), Some(row.clone()));
-        prop_assert_eq!(DataRow::decode_stored(&plain), Some(row));
-    }
-
-    #[test]
     fn session_rows_round_trip(
         seq: u64,
         issued_at_ms: u64,
@@ -110,8 +100,7 @@ proptest! {
 
 #[test]
 fn a_newer_format_is_refused() {
-    assert_eq!(DataRow::decode_stored(&Bytes::from_static(&[3; 40])), None);
-    assert_eq!(DataRow::decode_stored(&Bytes::from_static(&[2; 40])), None, "behind a note");
+    assert_eq!(DataRow::decode(&Bytes::from_static(&[2; 40])), None);
     assert_eq!(SessionRow::decode(&Bytes::from_static(&[2; 40])), None);
     assert_eq!(ChangeRow::decode(&Bytes::from_static(&[2; 40])), None);
 }

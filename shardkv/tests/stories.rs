@@ -279,7 +279,7 @@ impl Stage {
         for (key, value) in invariants::rows(&self.group(gid)?.leader, b"", b"") {
             let key = RowKey::decode(&key).ok_or("not a row key")?;
             let value = match &key {
-                RowKey::Data { .. } => DataRow::decode_stored(&value).map(|row| {
+                RowKey::Data { .. } => DataRow::decode(&value).map(|row| {
                     let expiry = if row.expires_at_ms == 0 {
                         String::new()
                     } else {

@@ -3,10 +3,9 @@
 
 mod world;
 
+use flotilla_shardkv::Options;
 use flotilla_shardkv::api::command::Kind;
-use flotilla_shardkv::api::{Code, Reply, ShardPhase, TransferAnswer};
-use flotilla_shardkv::values::DataRow;
-use flotilla_shardkv::{Options, Outcome};
+use flotilla_shardkv::api::{Code, Reply, ShardPhase};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
 use world::{Group, World, copy, delete, put};
 
@@ -94,9 +93,9 @@ fn a_shard_whose_new_owner_died_after_it_had_served_comes_back_with_its_writes()
     comes_back(true);
 }
 
-/// After each command the world checks that the key has one note at most, and that something leads to it.
+/// After each command the world checks that the key has at most one change-log entry, and that it is indexed.
 #[test]
-fn notes_of_moves_that_were_taken_back_do_not_pile_up() {
+fn change_log_entries_of_rolled_back_moves_do_not_pile_up() {
     // Whether the key is deleted or written: in a move, after that is taken back, and in the next move.
     for deletes in 0..8 {
         let mut world = there_and_back();
@@ -114,19 +113,4 @@ fn notes_of_moves_that_were_taken_back_do_not_pile_up() {
         let found = read(&mut world, NEW);
         assert_eq!(found.code(), if deletes < 4 { Code::Ok } else { Code::NoKey }, "{deletes:03b}");
     }
-}
-
-#[test]
-fn a_piece_that_brings_a_note_is_refused() {
-    let mut world = there_and_back();
-    adopt(&mut world, 1);
-    write(&mut world, OLD, b"before");
-    adopt(&mut world, 2);
-    let pull = world.pull_of(NEW, SHARD).expect("the shard is on its way");
-    let Outcome::Transfer(TransferAnswer::Chunk(mut chunk)) = world.perform(NEW, &pull) else {
-        panic!("no piece")
-    };
-    let row = DataRow { version: 1, expires_at_ms: 0, value: copy(b"before") };
-    chunk.rows[0].value = Some(row.encode_noted(1).into());
-    assert_eq!(group(&mut world, NEW).commit(Kind::InsertShards(chunk)).code(), Code::Invalid);
 }

@@ -45,9 +45,7 @@ impl Census {
     fn count(&mut self, key: RowKey, value: &Bytes) {
         match key {
             RowKey::Data { key, .. } => {
-                let row = DataRow::decode_stored(value).expect("a data row");
-                self.change_index
-                    .extend(DataRow::note(value).map(|note| ((RowKind::Data, key.clone()), note)));
+                let row = DataRow::decode(value).expect("a data row");
                 self.keys += 1;
                 self.bytes += (key.len() + row.value.len()) as u64;
                 if row.expires_at_ms != 0 {
@@ -72,8 +70,7 @@ impl Census {
             }
             RowKey::ChangeOf { kind, key, .. } => {
                 let number = u64::from_be_bytes(value.as_ref().try_into().expect("8 bytes"));
-                let old = self.change_index.insert((kind, key), number);
-                assert!(old.is_none(), "a row that names its change row is not in the index");
+                self.change_index.insert((kind, key), number);
             }
             other => panic!("{other:?} is not in a home"),
         }

@@ -7,15 +7,13 @@ pub mod invariants;
 pub mod model;
 pub mod show;
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use flotilla_shardkv::api::command::{AtConfig, Kind, Seal, Tick, Write};
 use flotilla_shardkv::api::op::{self, Kind as OpKind, Op};
 use flotilla_shardkv::api::{Answer, Chunk, Command, Query, Reply, TransferAnswer, WriteId};
 use flotilla_shardkv::{Action, Options, Outcome, ShardKv};
 use flotilla_types::{
-    Engine, GroupId, MemEngine, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire, WriteBatch, WriteOp,
+    Engine, GroupId, MemEngine, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire, WriteBatch,
     shard_of_key,
 };
 
@@ -28,8 +26,6 @@ pub struct Replica {
     pub bulk_bytes_min: usize,
     /// How often some did.
     pub bulks: usize,
-    /// How often commands have put each key.
-    puts: BTreeMap<Bytes, u32>,
 }
 
 /// A row with a few bytes: nearly every full piece of a base copy.
@@ -39,7 +35,7 @@ impl Replica {
     pub fn new(options: Options) -> Self {
         let engine = MemEngine::default();
         let kv = ShardKv::open(&options, &engine.view()).expect("an empty engine opens");
-        Self { options, kv, engine, bulk_bytes_min: BULK_BYTES_MIN, bulks: 0, puts: BTreeMap::new() }
+        Self { options, kv, engine, bulk_bytes_min: BULK_BYTES_MIN, bulks: 0 }
     }
 
     /// Applies one command, as it arrives from the log: in bytes, and without its rows if they are many.
@@ -61,23 +57,8 @@ impl Replica {
             assert!(bulk.rows.iter().all(|(key, _)| key.starts_with(prefix)), "readers would miss a row");
             self.take(&before, bulk.rows);
         }
-        let batch = txn.into_batch();
-        self.check_single_deletes(&batch);
-        self.engine.write(batch).expect("memory does not fail");
+        self.engine.write(txn.into_batch()).expect("memory does not fail");
         response.reply.expect("every response has a reply")
-    }
-
-    /// This engine takes them for any other delete, but a real one would bring an earlier value back.
-    fn check_single_deletes(&mut self, batch: &WriteBatch) {
-        for op in &batch.ops {
-            match op {
-                WriteOp::Put { key, .. } => *self.puts.entry(key.clone()).or_default() += 1,
-                WriteOp::SingleDelete { key } => {
-                    assert!(self.puts.get(key).is_none_or(|puts| *puts == 1), "{key:?} was put again");
-                }
-                WriteOp::Delete { .. } | WriteOp::DeleteRange { .. } => {}
-            }
-        }
     }
 
     /// Rows that came beside their command. A crash may leave them and take back all else: that must not be seen.
@@ -130,14 +111,7 @@ impl Replica {
         invariants::rows(self, b"", b"").into_iter().for_each(|(key, value)| batch.put(key, value));
         engine.write(batch).expect("memory does not fail");
         let kv = ShardKv::open(&self.options, &engine.view()).expect("own rows open");
-        Self {
-            options: self.options,
-            kv,
-            engine,
-            bulk_bytes_min: self.bulk_bytes_min,
-            bulks: 0,
-            puts: self.puts.clone(),
-        }
+        Self { options: self.options, kv, engine, bulk_bytes_min: self.bulk_bytes_min, bulks: 0 }
     }
 }
 

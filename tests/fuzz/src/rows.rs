@@ -12,7 +12,7 @@ pub fn run(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(body);
     match kind % 6 {
         0 => key(&bytes),
-        1 => data_row(&bytes),
+        1 => same(DataRow::decode(&bytes).map(|row| row.encode()), &bytes),
         2 => same(SessionRow::decode(&bytes).map(|row| row.encode()), &bytes),
         3 => same(ChangeRow::decode(&bytes).map(|row| row.encode()), &bytes),
         4 => state(bytes),
@@ -22,13 +22,6 @@ pub fn run(data: &[u8]) {
 
 fn same(encoded: Option<Vec<u8>>, bytes: &Bytes) {
     assert!(encoded.is_none_or(|encoded| encoded == *bytes), "a row encodes to other bytes: {bytes:02x?}");
-}
-
-fn data_row(bytes: &Bytes) {
-    let stored =
-        |row: DataRow| DataRow::note(bytes).map_or_else(|| row.encode(), |note| row.encode_noted(note));
-    same(DataRow::decode_stored(bytes).map(stored), bytes);
-    same(DataRow::decode(bytes).map(|row| row.encode()), bytes);
 }
 
 fn key(bytes: &Bytes) {
