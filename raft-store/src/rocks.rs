@@ -39,7 +39,7 @@ pub(crate) fn rocks_engine(what: &str) -> impl Fn(rocksdb::Error) -> EngineError
 pub(crate) fn rocks_batch(batch: &WriteBatch) -> rocksdb::WriteBatch {
     let size = |op: &WriteOp| match op {
         WriteOp::Put { key, value } => key.len() + value.len() + ROW_OVERHEAD,
-        WriteOp::Delete { key } | WriteOp::SingleDelete { key } => key.len() + ROW_OVERHEAD,
+        WriteOp::Delete { key } => key.len() + ROW_OVERHEAD,
         WriteOp::DeleteRange { start, end } => start.len() + end.len() + ROW_OVERHEAD,
     };
     // Growing, it would copy everything again and again.
@@ -47,7 +47,7 @@ pub(crate) fn rocks_batch(batch: &WriteBatch) -> rocksdb::WriteBatch {
     for op in &batch.ops {
         match op {
             WriteOp::Put { key, value } => rows.put(key, value),
-            WriteOp::Delete { key } | WriteOp::SingleDelete { key } => rows.delete(key),
+            WriteOp::Delete { key } => rows.delete(key),
             WriteOp::DeleteRange { start, end } => rows.delete_range(start, end),
         }
     }

@@ -83,12 +83,6 @@ pub enum WriteOp {
         /// Which.
         key: Bytes,
     },
-    /// Removes `key`, which has been put only once, ever (RocksDB's term). An engine that still has that put in memory may drop both, and
-    /// an earlier value would come back then.
-    SingleDelete {
-        /// Which.
-        key: Bytes,
-    },
     /// Removes the rows with `start <= key < end`.
     DeleteRange {
         /// The first key that goes.
@@ -185,7 +179,7 @@ impl Engine for MemEngine {
                 WriteOp::Put { key, value } => {
                     rows.insert(key, value);
                 }
-                WriteOp::Delete { key } | WriteOp::SingleDelete { key } => {
+                WriteOp::Delete { key } => {
                     rows.remove(&key);
                 }
                 WriteOp::DeleteRange { start, end } => {

@@ -6,30 +6,16 @@ use std::iter::Peekable;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
-use indexmap::map::Entry;
 
-use crate::engine::{EngineError, Reader, Row, Rows, WriteBatch, WriteOp};
+use crate::engine::{EngineError, Reader, Row, Rows, WriteBatch};
 
 /// One round of applies over one view. Point writes only: range deletes go to [`Txn::delete_range_later`].
 pub struct Txn<'a> {
     below: &'a dyn Reader,
-    /// In an order that the writes alone decide. The hash finds them and decides nothing, so it may differ between replicas.
-    writes: IndexMap<Bytes, Write, RandomState>,
+    /// In the order in which the keys came. The hash finds them and decides nothing, so it may differ between replicas.
+    writes: IndexMap<Bytes, Option<Bytes>, RandomState>,
     ranges: Vec<(Bytes, Bytes)>,
     bulk: Bulk,
-}
-
-/// What becomes of a key: see [`WriteOp`].
-enum Write {
-    Put(Bytes),
-    Delete,
-    SingleDelete,
-}
-
-impl Write {
-    fn value(&self) -> Option<&Bytes> {
-        if let Self::Put(value) = self { Some(value) } else { None }
-    }
 }
 
 /// Whether rows came beside the command that is being applied ([`crate::machine::Bulk`]).
@@ -80,21 +66,12 @@ impl<'a> Txn<'a> {
 
     /// Stores `value` under `key`.
     pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.writes.insert(key.into(), Write::Put(value.into()));
+        self.writes.insert(key.into(), Some(value.into()));
     }
 
     /// Removes `key`.
     pub fn delete(&mut self, key: impl Into<Bytes>) {
-        self.writes.insert(key.into(), Write::Delete);
-    }
-
-    /// Removes a `key` that has been put only once, ever. If that was lately, nothing of either is stored ([`WriteOp::SingleDelete`]).
-    pub fn single_delete(&mut self, key: impl Into<Bytes>) {
-        match self.writes.entry(key.into()) {
-            Entry::Vacant(place) => drop(place.insert(Write::SingleDelete)),
-            Entry::Occupied(put) if put.get().value().is_some() => drop(put.swap_remove()),
-            Entry::Occupied(_) => {}
-        }
+        self.writes.insert(key.into(), None);
     }
 
     /// Removes the rows with `start <= key < end` when the round is written, before the round's own puts.
@@ -121,7 +98,7 @@ impl<'a> Txn<'a> {
         self.writes.is_empty() && self.ranges.is_empty()
     }
 
-    /// The round as one batch: the ranges, then each key once. They keep the order in which they came, unless a put was cancelled.
+    /// The round as one batch: the ranges, then each key once, in the order in which they came.
     pub fn into_batch(self) -> WriteBatch {
         // With room for the row that the replica adds.
         let ops = Vec::with_capacity(self.ranges.len() + self.writes.len() + 1);
@@ -129,11 +106,12 @@ impl<'a> Txn<'a> {
         for (start, end) in self.ranges {
             batch.delete_range(start, end);
         }
-        batch.ops.extend(self.writes.into_iter().map(|(key, write)| match write {
-            Write::Put(value) => WriteOp::Put { key, value },
-            Write::Delete => WriteOp::Delete { key },
-            Write::SingleDelete => WriteOp::SingleDelete { key },
-        }));
+        for (key, value) in self.writes {
+            match value {
+                Some(value) => batch.put(key, value),
+                None => batch.delete(key),
+            }
+        }
         batch
     }
 }
@@ -142,14 +120,14 @@ impl<'a> Txn<'a> {
 impl Reader for Txn<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         match self.writes.get(key) {
-            Some(written) => Ok(written.value().cloned()),
+            Some(written) => Ok(written.clone()),
             None => self.below.get(key),
         }
     }
 
     fn look(&self, key: &[u8], see: &mut dyn FnMut(&Bytes)) -> Result<(), EngineError> {
         let Some(written) = self.writes.get(key) else { return self.below.look(key, see) };
-        written.value().into_iter().for_each(see);
+        written.iter().for_each(see);
         Ok(())
     }
 
@@ -166,7 +144,7 @@ impl Reader for Txn<'_> {
 }
 
 struct Merge<'b> {
-    over: Peekable<std::vec::IntoIter<(&'b Bytes, &'b Write)>>,
+    over: Peekable<std::vec::IntoIter<(&'b Bytes, &'b Option<Bytes>)>>,
     below: Peekable<Rows<'b>>,
 }
 
@@ -186,7 +164,7 @@ impl Iterator for Merge<'_> {
                 Some(key) if key == *over_key => drop(self.below.next()),
                 _ => {}
             }
-            if let Some((key, Write::Put(value))) = self.over.next() {
+            if let Some((key, Some(value))) = self.over.next() {
                 return Some(Ok((key.clone(), value.clone())));
             }
         }
@@ -196,7 +174,7 @@ impl Iterator for Merge<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::{Engine, MemEngine};
+    use crate::engine::{Engine, MemEngine, WriteOp};
 
     #[test]
     fn a_scan_merges_the_overlay_over_the_view() {
@@ -218,20 +196,6 @@ mod tests {
         assert_eq!(txn.get(b"e").expect("memory"), None);
         engine.write(txn.into_batch()).expect("memory");
         assert_eq!(engine.view().scan(b"", b"").count(), 4);
-    }
-
-    #[test]
-    fn a_single_delete_cancels_a_put_of_its_own_round() {
-        let engine = MemEngine::default();
-        let mut first = WriteBatch::default();
-        first.put("old", "row");
-        engine.write(first).expect("memory");
-        let view = engine.view();
-        let mut txn = Txn::new(&view);
-        txn.put("new", "row");
-        ["new", "old", "old"].into_iter().for_each(|key| txn.single_delete(key));
-        assert_eq!((txn.get(b"old").expect("memory"), txn.scan(b"", b"").count()), (None, 0));
-        assert_eq!(txn.into_batch().ops, [WriteOp::SingleDelete { key: "old".into() }]);
     }
 
     #[test]

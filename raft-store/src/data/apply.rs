@@ -198,9 +198,7 @@ fn decode_whole<T: Wire>(stored: Bytes) -> Result<T, EngineError> {
 fn check_keys(batch: &flotilla_types::WriteBatch) -> Result<(), EngineError> {
     use flotilla_types::WriteOp;
     let foreign = |op: &WriteOp| match op {
-        WriteOp::Put { key, .. } | WriteOp::Delete { key } | WriteOp::SingleDelete { key } => {
-            !MACHINE_KEYS.contains(&key.as_ref())
-        }
+        WriteOp::Put { key, .. } | WriteOp::Delete { key } => !MACHINE_KEYS.contains(&key.as_ref()),
         WriteOp::DeleteRange { start, end } => {
             start.as_ref() < MACHINE_KEYS.start || end.as_ref() > MACHINE_KEYS.end
         }

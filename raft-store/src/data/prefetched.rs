@@ -52,7 +52,7 @@ impl Prefetched {
             return;
         }
         for op in &batch.ops {
-            if let WriteOp::Put { key, .. } | WriteOp::Delete { key } | WriteOp::SingleDelete { key } = op
+            if let WriteOp::Put { key, .. } | WriteOp::Delete { key } = op
                 && let Some(row) = self.rows.remove(&key[..])
             {
                 self.bytes -= row_bytes(key, row.as_ref());

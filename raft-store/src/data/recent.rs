@@ -110,7 +110,7 @@ impl RowMap {
     pub fn bytes_with(&self, batch: &WriteBatch) -> usize {
         let bytes = |op: &WriteOp| match op {
             WriteOp::Put { key, value } => row_bytes(key, Some(value)),
-            WriteOp::Delete { key } | WriteOp::SingleDelete { key } => row_bytes(key, None),
+            WriteOp::Delete { key } => row_bytes(key, None),
             WriteOp::DeleteRange { .. } => 0,
         };
         self.bytes + batch.ops.iter().map(bytes).sum::<usize>()
@@ -148,7 +148,6 @@ impl RowMap {
             match op {
                 WriteOp::Put { key, value } => bytes += self.insert(key, Some(value)),
                 WriteOp::Delete { key } => bytes += self.insert(key, None),
-                WriteOp::SingleDelete { key } => bytes += self.single_delete(key),
                 WriteOp::DeleteRange { .. } => debug_assert!(false, "a range among points"),
             }
         }
@@ -163,13 +162,6 @@ impl RowMap {
             self.bytes -= key_len + len(&old) + ROW_OVERHEAD;
         }
         key_len + row_len
-    }
-
-    // If its only put is here, nothing older is anywhere, and RocksDB need not hear of it.
-    fn single_delete(&mut self, key: Bytes) -> usize {
-        let Some(row) = self.rows.remove(&key[..]) else { return self.insert(key, None) };
-        self.bytes -= row_bytes(&key, row.as_ref());
-        if row.is_some() { 0 } else { self.insert(key, None) }
     }
 
     /// All of it, in the order of keys: so it goes into a sorted list at the least cost.
@@ -251,17 +243,6 @@ mod tests {
             assert_eq!(taken.get(&key(len)), Some(&Some(Bytes::from(vec![2]))), "{len}");
         }
         assert_eq!(taken.get(&key(100)), None);
-    }
-
-    #[test]
-    fn a_single_delete_leaves_a_trace_only_if_its_put_has_gone_on() {
-        let mut map = RowMap::default();
-        let mut batch = WriteBatch::default();
-        batch.put("here", "row");
-        batch.ops.extend(["here", "gone", "gone"].map(|key| WriteOp::SingleDelete { key: key.into() }));
-        map.extend(batch);
-        assert_eq!((map.get(b"here"), map.get(b"gone")), (None, Some(&None)));
-        assert_eq!(map.bytes(), row_bytes(b"gone", None));
     }
 
     #[test]

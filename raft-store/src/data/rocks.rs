@@ -421,8 +421,6 @@ mod tests {
     enum Step {
         Write(Vec<(u8, Option<u16>)>),
         DeleteRange(u8, u8),
-        /// A key is put that never was, and the last such goes by a single delete.
-        Note,
         /// A snapshot is taken now and looked at in the end.
         Snapshot,
         Checkpoint,
@@ -437,7 +435,6 @@ mod tests {
         prop_oneof![
             12 => prop::collection::vec(point, 1..30).prop_map(Step::Write),
             1 => (any::<u8>(), any::<u8>()).prop_map(|(a, b)| Step::DeleteRange(a.min(b), a.max(b))),
-            6 => Just(Step::Note),
             2 => Just(Step::Snapshot),
             1 => Just(Step::Checkpoint),
             1 => Just(Step::Flush),
@@ -471,18 +468,6 @@ mod tests {
         batch
     }
 
-    fn note(data: &RocksData, number: usize, model: &mut Model) {
-        let (mut batch, key) = (WriteBatch::default(), Bytes::from(format!("note {number}")));
-        let last = model.split_off(&b"note"[..]).into_keys().next();
-        batch.ops.extend(last.clone().map(|key| WriteOp::SingleDelete { key }));
-        model.insert(key.clone(), key.clone());
-        batch.put(key.clone(), key);
-        let found = || last.as_ref().and_then(|last| data.prefetcher().get(last).unwrap());
-        assert_eq!(found(), last);
-        data.write(batch).unwrap();
-        assert_eq!(found(), None);
-    }
-
     fn holds(rows: &dyn Reader, model: &Model) {
         for at in 0..=u8::MAX {
             assert_eq!(rows.get(&key(at)).unwrap(), model.get(&key(at)).cloned(), "key {at}");
@@ -514,7 +499,6 @@ mod tests {
                         model.retain(|at, _| *at < key(start) || *at >= key(end));
                     }
                     Step::DeleteRange(..) => {}
-                    Step::Note => note(&data, at, &mut model),
                     Step::Snapshot => {
                         let (snapshot, then) = (data.snapshot(), model.clone());
                         data.write(batch(&[(1, Some(7)), (2, None)], &mut model)).unwrap();

@@ -160,9 +160,7 @@ impl Tables {
     pub fn take(&self, batch: &mut WriteBatch) -> io::Result<BTreeSet<Bytes>> {
         let (mut new, mut old) = (BTreeMap::new(), BTreeSet::new());
         let concerns = |op: &WriteOp| match op {
-            WriteOp::Put { key, .. } | WriteOp::Delete { key } | WriteOp::SingleDelete { key } => {
-                is_table(key)
-            }
+            WriteOp::Put { key, .. } | WriteOp::Delete { key } => is_table(key),
             WriteOp::DeleteRange { start, .. } => is_table(start),
         };
         // Most writes of the log: they stay where they are.
@@ -177,7 +175,7 @@ impl Tables {
                     old.remove(&key);
                     new.insert(key, value);
                 }
-                WriteOp::Delete { key } | WriteOp::SingleDelete { key } => {
+                WriteOp::Delete { key } => {
                     new.remove(&key);
                     old.insert(key);
                 }

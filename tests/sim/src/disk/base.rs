@@ -249,7 +249,7 @@ impl Base {
         for op in batch.ops {
             match op {
                 WriteOp::Put { key, value } => self.apply_row((key, Some(value))),
-                WriteOp::Delete { key } | WriteOp::SingleDelete { key } => self.apply_row((key, None)),
+                WriteOp::Delete { key } => self.apply_row((key, None)),
                 WriteOp::DeleteRange { start, end } => {
                     let doomed = self.view.rows.range(start.clone()..end.max(start));
                     let doomed: Vec<TableRow> = doomed.map(|(key, _)| (key.clone(), None)).collect();

@@ -88,7 +88,7 @@ pub fn record(batch: &WriteBatch) -> Vec<u8> {
     for op in &batch.ops {
         let (kind, key, value) = match op {
             WriteOp::Put { key, value } => (0, key, Some(value)),
-            WriteOp::Delete { key } | WriteOp::SingleDelete { key } => (0, key, None),
+            WriteOp::Delete { key } => (0, key, None),
             WriteOp::DeleteRange { start, end } => (1, start, Some(end)),
         };
         record.put_u8(kind);
