@@ -8,7 +8,7 @@ use flotilla_shardkv::api::{Command, Query, TransferCursor};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, Wire};
 
 use super::choices::Choices;
-use super::world::Group;
+use flotilla_shardkv_testkit::world::Group;
 
 /// Longer inputs show nothing that shorter ones do not.
 const COMMANDS_MAX: usize = 40;

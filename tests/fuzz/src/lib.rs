@@ -41,11 +41,3 @@ pub mod settings;
 pub mod text;
 pub mod topology;
 pub mod wire;
-
-// The worlds of the machines' own tests, with their invariants and models.
-#[path = "../../../shardkv/tests/schedules/run.rs"]
-mod run;
-#[path = "../../../shardkv/tests/schedules/steps.rs"]
-mod steps;
-#[path = "../../../shardkv/tests/world/mod.rs"]
-mod world;

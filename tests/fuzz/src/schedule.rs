@@ -4,9 +4,9 @@
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
 
 use super::choices::Choices;
-use super::run::Run;
-use super::steps::{GROUPS, KEYS, SHARDS, Step, same_shard};
-use super::world;
+use flotilla_shardkv_testkit::run::Run;
+use flotilla_shardkv_testkit::steps::{GROUPS, KEYS, SHARDS, Step, same_shard};
+use flotilla_shardkv_testkit::world;
 
 /// Longer schedules show nothing that shorter ones do not.
 const STEPS_MAX: usize = 400;

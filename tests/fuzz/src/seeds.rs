@@ -15,8 +15,8 @@ use flotilla_shardkv::values::{DataRow, SessionRow};
 use flotilla_types::{ClientId, ConfigNum, ShardConfig, ShardId, Wire};
 
 use super::choices::join;
-use super::world;
 use flotilla_shardctrler_testkit::{CLUSTER, bootstrap, register};
+use flotilla_shardkv_testkit::world;
 
 /// Every example, with the name of its target.
 pub fn all() -> Vec<(&'static str, Vec<u8>)> {

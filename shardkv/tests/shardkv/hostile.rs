@@ -1,8 +1,6 @@
 //! Whatever a command holds, applying it does not panic, and every invariant holds afterwards: nothing a peer or a client
 //! can send harms a replica.
 
-mod world;
-
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -12,9 +10,9 @@ use flotilla_shardkv::api::op::{self, Op};
 use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
 use flotilla_shardkv::api::{Chunk, Code, Command, Last, Query, Row, TransferCursor, Watermark, WriteId};
 use flotilla_shardkv::{Options, ShardKv};
+use flotilla_shardkv_testkit::world::{self, Group, invariants};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine, Wire};
 use proptest::prelude::*;
-use world::{Group, invariants};
 
 const KEYS: [&[u8]; 4] = [b"a", b"b", b"", b"{foo}1"];
 

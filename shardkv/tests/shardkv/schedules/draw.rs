@@ -3,8 +3,8 @@
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
 use proptest::prelude::*;
 
-use crate::steps::{GROUPS, KEYS, SHARDS, Step, same_shard};
-use crate::world;
+use flotilla_shardkv_testkit::steps::{GROUPS, KEYS, SHARDS, Step, same_shard};
+use flotilla_shardkv_testkit::world;
 
 pub fn key() -> impl Strategy<Value = usize> {
     0..KEYS.len()

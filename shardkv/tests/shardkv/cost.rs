@@ -1,14 +1,13 @@
 //! What a write costs does not grow with what is there: neither with keys nor with sessions coming and going. Counted in
 //! rows read, not in time, so that it holds on any machine. What an engine pays to pass over deleted rows shows only in where a scan begins.
 
-mod world;
-
 use std::cell::{Cell, RefCell};
 
 use flotilla_shardkv::api::command::{Kind, Tick, Write};
 use flotilla_shardkv::api::op::Op;
 use flotilla_shardkv::api::{Code, Command, WriteId};
 use flotilla_shardkv::{Options, ShardKv};
+use flotilla_shardkv_testkit::world;
 use flotilla_types::engine::{MemReader, Rows};
 use flotilla_types::{
     Bytes, ConfigNum, Engine, EngineError, GroupId, MemEngine, Reader, ShardConfig, StateMachine, Txn,

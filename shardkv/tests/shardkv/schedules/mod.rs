@@ -5,18 +5,14 @@
 //! Does not check concurrency (commands are atomic here) nor that sessions expire (stories do).
 
 mod draw;
-mod run;
-mod steps;
-#[path = "../world/mod.rs"]
-mod world;
 
 use std::cell::Cell;
 
 use draw::{op, step};
+use flotilla_shardkv_testkit::run::Run;
+use flotilla_shardkv_testkit::steps::{Step, key_of, shard_of};
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
-use run::Run;
-use steps::{Step, key_of, shard_of};
 
 fn config(cases: u32) -> ProptestConfig {
     ProptestConfig { cases, max_shrink_iters: 3000, failure_persistence: None, ..ProptestConfig::default() }

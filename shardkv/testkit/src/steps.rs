@@ -4,7 +4,7 @@ use bytes::Bytes;
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_types::{ShardId, shard_of_key};
 
-use super::world;
+use crate::world;
 
 pub const SHARDS: u32 = 2;
 pub const GROUPS: u64 = 3;

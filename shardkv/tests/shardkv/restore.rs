@@ -1,8 +1,6 @@
 //! What was read out of one cluster and restored into another with other shards is the same to clients: keys, versions,
 //! expiries, and the answers to retries.
 
-mod world;
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -14,10 +12,10 @@ use flotilla_shardkv::api::restore::{
 use flotilla_shardkv::api::{Answer, Code, Query, Row, RowKind, WriteId};
 use flotilla_shardkv::export::{ExportRow, heirs};
 use flotilla_shardkv::rows::RowKey;
+use flotilla_shardkv_testkit::world::{self, Group, World, append, delete, put};
 use flotilla_types::slot::SLOTS;
 use flotilla_types::{ConfigNum, Engine, GroupId, ShardConfig, ShardId, WriteBatch, shard_of_key};
 use proptest::prelude::*;
-use world::{Group, World, append, delete, put};
 
 const RESTORE: u64 = 77;
 

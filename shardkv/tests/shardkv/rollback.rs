@@ -1,13 +1,11 @@
 //! B27: a move that is taken back after the seal, while its new owner is dead. Only the new owner knows whether it has served the shard:
 //! until it is back nobody does, and then the shard returns with everything that was written. And the notes that a move leaves behind.
 
-mod world;
-
 use flotilla_shardkv::Options;
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::{Code, Reply, ShardPhase};
+use flotilla_shardkv_testkit::world::{Group, World, copy, delete, put};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
-use world::{Group, World, copy, delete, put};
 
 const OLD: GroupId = GroupId(1);
 const NEW: GroupId = GroupId(2);

@@ -1,9 +1,8 @@
-//! Golden stories: each file of `stories/` is one test. The commands are the variants of [`Command`]; a prefix such as
+//! Golden stories: each file of `shardkv/tests/stories/` is one test. The commands are the variants of [`Command`]; a prefix such as
 //! `g1:` names the group. Regenerate with `UPDATE_GOLDENFILES=1` and read the difference.
 
-#[path = "world/commands.rs"]
 mod commands;
-mod world;
+mod show;
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -18,9 +17,9 @@ use flotilla_shardkv::api::{
 use flotilla_shardkv::rows::RowKey;
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
 use flotilla_shardkv::{Action, Options};
+use flotilla_shardkv_testkit::world::{self, Group, Message, World, invariants};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
 use goldenscript::Context;
-use world::{Group, Message, World, invariants, show};
 
 test_each_file::test_each_path! { in "./shardkv/tests/stories" => story }
 

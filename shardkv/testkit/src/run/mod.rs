@@ -9,12 +9,11 @@ use flotilla_shardkv::api::{Answer, Code, Query, ShardPhase, TransferAnswer, Wri
 use flotilla_shardkv::{Action, Options};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine, shard_of_key};
 
-use super::steps::{GROUPS, KEYS, SHARDS, Step, key_of, shard_of};
-use super::world;
-use super::world::model::{Model, Said, is_read};
-use super::world::{Group, Message, World};
+use crate::steps::{GROUPS, KEYS, SHARDS, Step, key_of, shard_of};
+use crate::world;
+use crate::world::model::{Model, Said, is_read};
+use crate::world::{Group, Message, World};
 
-#[path = "freezing.rs"]
 mod freezing;
 
 /// The world, the model, and what has been said and sent so far.

@@ -1,11 +1,8 @@
 //! A tiny world for tests: groups without Raft, clocks or networks. Commands are applied at once; whatever travels is
 //! a value in the test's hand. After each command every law that can be checked from outside is checked.
 
-#![allow(dead_code)] // each test binary uses its own part
-
 pub mod invariants;
 pub mod model;
-pub mod show;
 
 use bytes::Bytes;
 use flotilla_shardkv::api::command::{AtConfig, Kind, Seal, Tick, Write};

@@ -2,8 +2,6 @@
 //! changes that takes: nothing says that writers should be slowed, and the seal is asked for when little remains. One that is slower
 //! is known to be, and ends all the same. The old owner has no clock here: so many writes come with each piece.
 
-mod world;
-
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
@@ -14,11 +12,11 @@ use flotilla_shardkv::api::{
     Answer, Chunk, Code, Command, Query, TransferAnswer, TransferCursor, TransferPhase, WriteId,
 };
 use flotilla_shardkv::{Action, Options, ShardKv};
+use flotilla_shardkv_testkit::world::{self, Replica};
 use flotilla_types::engine::Rows;
 use flotilla_types::{
     ConfigNum, Engine, EngineError, GroupId, Reader, ShardConfig, ShardId, StateMachine, Txn,
 };
-use world::Replica;
 
 const NOW_MS: u64 = 1_000_000;
 /// About thirty rows.
