@@ -43,7 +43,6 @@ const EXTERN: &[(&str, &str)] = &[
     (".flotilla.kv.v1.ScanRow", "::flotilla_shardkv_api::ScanRow"),
     (".flotilla.kv.v1.TransferPhase", "::flotilla_shardkv_api::TransferPhase"),
     (".flotilla.kv.v1.TransferCursor", "::flotilla_shardkv_api::TransferCursor"),
-    (".flotilla.kv.v1.Watermark", "::flotilla_shardkv_api::Watermark"),
     (".flotilla.kv.v1.ShardPhase", "::flotilla_shardkv_api::ShardPhase"),
     (".flotilla.kv.v1.ShardStatus", "::flotilla_shardkv_api::ShardStatus"),
     (".flotilla.kv.v1.MoveStatus", "::flotilla_shardkv_api::MoveStatus"),

@@ -59,7 +59,6 @@ impl ShardKv {
             rows: Vec::new(),
             last: None,
             remaining_bytes: chunk.remaining_bytes,
-            may_rest: false,
             bulk: Some(bulk),
         };
         Some((Kind::InsertShards(parted), rows))

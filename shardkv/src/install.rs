@@ -101,7 +101,7 @@ impl ShardKv {
         let Some(Phase::Pulling(pulling)) = &state.phase else { return None };
         let start = TransferCursor::default();
         let (here, there) = (pulling.cursor.as_ref().unwrap_or(&start), cursor.unwrap_or(&start));
-        let fits = continues(here, there) || mutants::is(Bug::InstallTwice);
+        let fits = here == there || mutants::is(Bug::InstallTwice);
         (state.acquired == config.get() && fits).then(|| pulling.clone())
     }
 
@@ -191,14 +191,6 @@ fn data_piece(row: &Row, shard: u32, shards: u32, base: &mut Option<Bytes>) -> R
     }
     *base = None;
     Ok(Piece::Data(row.key.clone(), Some(data)))
-}
-
-// What a cursor says of rounds is the old owner's reckoning. Its watermarks do count: two pieces may end at one place, and a piece that was
-// asked for ahead may trust in the newer rows of the one that was not installed. One without any, as from an earlier build, trusts in nothing.
-fn continues(here: &TransferCursor, piece: &TransferCursor) -> bool {
-    let place = |cursor: &TransferCursor| (cursor.phase, cursor.counter, cursor.rounds);
-    let trusts_rightly = piece.watermarks.is_empty() || piece.watermarks == here.watermarks;
-    place(here) == place(piece) && here.key == piece.key && trusts_rightly
 }
 
 fn turns_back(cursor: &TransferCursor, next: &TransferCursor) -> bool {

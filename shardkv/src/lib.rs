@@ -96,7 +96,6 @@ mod status;
 mod table;
 mod transfer;
 pub mod values;
-mod watermarks;
 mod write;
 
 pub use actions::{Action, Outcome};

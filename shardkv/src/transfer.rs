@@ -1,12 +1,13 @@
-//! The old owner's side of a copy: pieces cut from a view of the rows. Stateless: any replica that has applied the
-//! adoption may cut the next piece, from its own moment.
+//! The source group's side of a move: builds the chunks that the target requests.
 //!
-//! Why a lagging replica may answer: every row that changes after the adoption has a change row, and the copy ends only
-//! where a replica that has applied the seal sees no change row beyond the cursor. Whatever older row a lagging replica
-//! sends, the row's latest change is still ahead of the cursor then. Only a cursor that is ahead of it does it not answer:
-//! it would call "nothing remains" what it has not seen, and bring the seal too early.
+//! A move has three phases. The base copy sends the data rows and then the session rows, in key order. The delta
+//! phase sends the rows named in the change log, in rounds, until little enough remains to seal the shard.
 //!
-//! A change that came with its row is passed over: see [`watermarks`].
+//! The source keeps no state per request, so any replica that has applied the move's configuration may build the next
+//! chunk from its own rows. A lagging replica is safe: every row that changes during the move has a change-log entry,
+//! and the copy ends only when a replica that has applied the seal finds no entry beyond the cursor. If a lagging
+//! replica sends an old value, the row's latest entry is still ahead of the cursor. A replica refuses only a cursor
+//! that is ahead of its own change log, because it would report that nothing remains and cause a premature seal.
 
 use bytes::Bytes;
 use flotilla_types::engine::Rows;
@@ -20,30 +21,19 @@ use crate::moves::Stand;
 use crate::rows::{Home, RowKey, TABLE_PREFIX_BYTES, Table};
 use crate::state::{BePulling, ShardState};
 use crate::values::{ChangeRow, DataRow, SessionRow, sound};
-use crate::watermarks;
 
-/// What a row costs on the wire besides its bytes.
+/// The encoding overhead of one row in a chunk.
 const ROW_OVERHEAD_BYTES: usize = 12;
-/// To install more than this, row by row, takes longer than to commit another piece.
-const LONG_PIECE_BYTES: usize = 64 * 1024;
-/// So many changes make a piece while the copy outruns the writers. To install one the new owner reads the row that it replaces, often from
-/// disk, and all its shards wait meanwhile.
-const CHANGES_ENOUGH: usize = 128;
-/// A piece passes over so many at most that came with their rows: a few milliseconds' work.
-const PASSED_MAX: usize = 2048;
-/// A piece may end only if its round has then sent so many for each hundred that have gathered for the next: rounds must still about halve.
-const ENDS_PERCENT: u64 = 175;
-/// A rest needs more. What has gathered is an estimate: a copy that rested until it was just ahead would often be thousands behind.
-const RESTS_PERCENT: u64 = 225;
-/// The last so many are not cut up like that: short rounds would not shrink. A write makes two, of its key and of its lane.
-const CHANGES_LAST: u64 = 2048;
-/// The last so many are fetched one by one, by their numbers. To read rows in order an engine must first sort all that were written
-/// lately: that took as long as a commit, in the middle of the pause.
+/// Installing a larger chunk row by row takes longer than committing one more chunk.
+const LARGE_CHUNK_BYTES: usize = 64 * 1024;
+/// A target that is more than this many changes behind is far from the end, even if its last round was small.
+/// Each write makes two changes: one of its key and one of its session.
+const CHANGES_FAR: u64 = 2048;
+/// Up to this many changes are fetched by point reads. A scan first writes the engine's write cache back to
+/// RocksDB, which takes as long as a commit and would lengthen the cutover.
 const CHANGES_CLOSE: u64 = 1024;
-/// So many are looked at to learn how many of all still count: only the latest of each row does.
-const CHANGES_SAMPLE: u64 = 128;
-/// A new owner that is so many changes behind has stood still since it found that little remains.
-const CHANGES_STALE: u64 = 8 * CHANGES_LAST;
+/// A target that asks for the seal while this many changes behind has stalled since it found that little remains.
+const CHANGES_STALE: u64 = 8 * CHANGES_FAR;
 
 /// `Query::Transfer`.
 pub(crate) struct Ask {
@@ -66,7 +56,7 @@ impl ShardKv {
             if cursor.counter > moving.changes {
                 return Ok(TransferAnswer::NotReady);
             }
-            // Writers would wait for all that it has missed. It gets an ordinary piece, and hears how much remains.
+            // A seal would make writers wait for the whole backlog. The target gets an ordinary chunk instead.
             let is_stale = moving.changes - cursor.counter > CHANGES_STALE
                 && cursor.rounds < self.options.limits.delta_rounds_max;
             if ask.seal && !moving.sealed && !is_stale {
@@ -74,22 +64,21 @@ impl ShardKv {
             }
         }
         let state = self.state(ask.shard);
-        let cutter = Cutter {
+        let builder = ChunkBuilder {
             rows,
             home: state.home(ask.shard),
             state,
             moving,
-            piece: Vec::new(),
+            chunk_rows: Vec::new(),
             bytes: 0,
             bytes_max: ask.bytes_max.min(VALUE_BYTES_MAX),
-            little_bytes: self.options.limits.seal_when_bytes,
-            may_rest: false,
+            seal_when_bytes: self.options.limits.seal_when_bytes,
         };
-        let chunk = Chunk { shard: ask.shard.get(), config: ask.config.get(), ..cutter.cut(cursor)? };
+        let chunk = Chunk { shard: ask.shard.get(), config: ask.config.get(), ..builder.build(cursor)? };
         Ok(TransferAnswer::Chunk(chunk))
     }
 
-    /// Whether the piece at `cursor` is cut from a few single rows, written since the copy's last round began. Older ones may be on disk.
+    /// Returns whether the chunk at `cursor` needs only a few point reads of recently written rows.
     pub(crate) fn is_close_behind(&self, shard: ShardId, config: ConfigNum, cursor: &TransferCursor) -> bool {
         cursor.counter >= cursor.round_until
             && matches!(self.stand(shard, config), Stand::Leaving(moving) if is_close(&moving, cursor))
@@ -100,29 +89,23 @@ fn is_close(moving: &BePulling, cursor: &TransferCursor) -> bool {
     cursor.phase() == TransferPhase::Delta && moving.changes.saturating_sub(cursor.counter) <= CHANGES_CLOSE
 }
 
-/// Cuts one piece.
-struct Cutter<'r> {
+/// Builds one chunk.
+struct ChunkBuilder<'r> {
     rows: &'r dyn Reader,
     home: Home,
     state: &'r ShardState,
     moving: BePulling,
-    piece: Vec<Row>,
+    chunk_rows: Vec<Row>,
     bytes: usize,
     bytes_max: usize,
-    /// With no more than this to come, the new owner asks for the seal.
-    little_bytes: u64,
-    /// A short piece of changes was enough to stay ahead of the writers, and no round has failed to shrink.
-    may_rest: bool,
+    /// The target asks for the seal once no more than this remains.
+    seal_when_bytes: u64,
 }
 
-impl<'r> Cutter<'r> {
-    // Goes on through the phases until the piece is full or there is no more.
-    fn cut(mut self, cursor: TransferCursor) -> Result<Chunk, EngineError> {
+impl<'r> ChunkBuilder<'r> {
+    // Adds rows, phase after phase, until the chunk is full or nothing remains.
+    fn build(mut self, cursor: TransferCursor) -> Result<Chunk, EngineError> {
         let mut next = cursor.clone();
-        if next.phase() == TransferPhase::Rows {
-            let BePulling { changes, first, .. } = self.moving;
-            watermarks::note(&mut next.watermarks, &next.key, self.bytes_max, changes, first);
-        }
         for (phase, table, kind) in [
             (TransferPhase::Rows, Table::Data, RowKind::Data),
             (TransferPhase::Sessions, Table::Session, RowKind::Session),
@@ -135,9 +118,9 @@ impl<'r> Cutter<'r> {
             if let Some(key) = stopped {
                 next.key = key;
                 let remaining = self.estimate(next.counter);
-                return Ok(self.chunk(cursor, next, remaining, false));
+                return Ok(self.finish(cursor, next, remaining, false));
             }
-            let begun = TransferCursor { watermarks: next.watermarks, ..TransferCursor::default() };
+            let begun = TransferCursor::default();
             next = if phase == TransferPhase::Rows {
                 TransferCursor { phase: TransferPhase::Sessions.into(), counter: next.counter, ..begun }
             } else {
@@ -147,26 +130,25 @@ impl<'r> Cutter<'r> {
         }
         self.begin_round(&mut next);
         let remaining = self.delta(&mut next)?;
-        next.watermarks.retain(|mark| mark.changes > next.counter);
-        // Once sealed, the new owner is told so by the cap of rounds: from then on it asks for the last piece, whatever
-        // remains, and does not send clients back here.
+        // `ROUNDS_SEALED` tells the target that the shard is sealed. From then on it asks for the final chunk,
+        // however much remains, and no longer redirects clients to the source.
         if self.moving.sealed {
             next.rounds = ROUNDS_SEALED;
         }
         let last = self.moving.sealed && remaining == 0;
-        let remaining = remaining.max(self.expected());
-        Ok(self.chunk(cursor, next, remaining, last))
+        let remaining = remaining.max(self.expected_backlog());
+        Ok(self.finish(cursor, next, remaining, last))
     }
 
-    // While a long piece is installed, writers may change as much again. Were the seal to follow at once, they would wait for all of that.
-    // The largest row does not count: no piece with one large value that is written again and again would ever be shorter.
-    fn expected(&self) -> u64 {
-        let largest = self.piece.iter().map(|row| size(&row.key, row.value.as_ref())).max();
+    // Estimates what writers will change while this chunk is installed, so that the seal follows a small chunk.
+    // The largest row is left out: otherwise one large value that is rewritten constantly would prevent the seal.
+    fn expected_backlog(&self) -> u64 {
+        let largest = self.chunk_rows.iter().map(|row| size(&row.key, row.value.as_ref())).max();
         let bytes = self.bytes - largest.unwrap_or(0);
-        if !self.moving.sealed && bytes > LONG_PIECE_BYTES { bytes as u64 } else { 0 }
+        if !self.moving.sealed && bytes > LARGE_CHUNK_BYTES { bytes as u64 } else { 0 }
     }
 
-    // Adds rows of one table from `key` on. Gives the first key that did not fit.
+    // Adds rows of one table from `key` on. Returns the first key that did not fit.
     fn base(&mut self, table: Table, kind: RowKind, key: &Bytes) -> Result<Option<Bytes>, EngineError> {
         let rows = self.rows;
         for row in rows.scan(&self.home.key(table, &[key]), &self.home.table_end(table)) {
@@ -177,76 +159,55 @@ impl<'r> Cutter<'r> {
             }
             self.add(kind, key, Some(value));
         }
-        Ok(if kind == RowKind::Data { self.keep_back() } else { None })
+        Ok(if kind == RowKind::Data { self.defer_last_row() } else { None })
     }
 
-    // Only a piece that ends among the data rows can travel as a table, so a long one leaves the last row to the next. Gives its key.
-    fn keep_back(&mut self) -> Option<Bytes> {
-        let last = self.piece.last()?;
+    // Only a chunk that ends among the data rows can be ingested as an SST, so a large chunk leaves the shard's
+    // last row to the next one. Returns that row's key.
+    fn defer_last_row(&mut self) -> Option<Bytes> {
+        let last = self.chunk_rows.last()?;
         let without = self.bytes - size(&last.key, last.value.as_ref());
-        if without <= LONG_PIECE_BYTES {
+        if without <= LARGE_CHUNK_BYTES {
             return None;
         }
         self.bytes = without;
-        self.piece.pop().map(|row| row.key)
+        self.chunk_rows.pop().map(|row| row.key)
     }
 
-    // A round is over when the copy has passed all that had changed when it began, in however many pieces. It counts if it was not a
-    // quarter smaller than the one before: then the copy does not catch up with the writers. The first is compared with nothing: it
-    // has also what changed while the shard waited for its turn.
-    // One that would fit into the pause need not shrink, unless it is that short only because pieces are, or writers have replaced the rest.
+    // Starts the next round if the cursor has passed every change that existed when the current one began.
+    //
+    // A round that was not at least a quarter smaller than its predecessor counts in `rounds`: the copy is not
+    // catching up with the writers. The first round has no predecessor. A round that would fit into the cutover
+    // need not shrink, unless it is small only because chunks are, or because writers have replaced its entries.
     fn begin_round(&self, next: &mut TransferCursor) {
         if next.counter < next.round_until {
             return;
         }
         let (sent, before) = (next.round_bytes, next.bytes_before);
-        let is_little = sent <= self.little_bytes && !self.is_far_from_the_end(next);
-        let fits_pause = is_little && self.bytes_max as u64 > self.little_bytes;
+        let is_little = sent <= self.seal_when_bytes && !self.is_far_from_the_end(next);
+        let fits_pause = is_little && self.bytes_max as u64 > self.seal_when_bytes;
         let counts = before > 0 && !fits_pause && sent >= before - before / 4;
         next.rounds = next.rounds.saturating_add(u32::from(counts));
         next.round_until = self.moving.changes;
         (next.round_bytes, next.bytes_before) = (0, sent);
     }
 
-    // Adds what changed after the cursor, as it is now, and moves the cursor exactly past what was added. Gives the
-    // bytes that remain beyond.
+    // Adds the current values of the rows that changed after the cursor, and moves the cursor exactly past them.
+    // Returns the number of bytes that remain.
     fn delta(&mut self, next: &mut TransferCursor) -> Result<u64, EngineError> {
         let mut changes = self.changes(next);
-        // Those that are passed over count for their round as if they were sent: it is as much closer to its end.
-        let (mut added, mut passed, mut bytes) = (0, 0, 0u64);
-        let sent_before = next.round_bytes;
-        let gathered = if self.is_far_from_the_end(next) { self.gathered(next.round_until)? } else { 0 };
         while let Some(row) = changes.next() {
             let (number, change) = decode_change(row?)?;
-            let has_come =
-                change.kind == RowKind::Data && watermarks::covers(&next.watermarks, &change.key, number);
-            let value = if has_come { None } else { self.present(&change)? };
-            let is_ahead_by = |percent: u64| {
-                let sent = || sent_before.saturating_add(bytes) / (bytes / (added + passed) as u64);
-                bytes > 0
-                    && self.is_far_from_the_end(next)
-                    && sent().saturating_mul(100) / percent >= gathered
-            };
-            let is_enough = added >= CHANGES_ENOUGH && is_ahead_by(ENDS_PERCENT) || passed >= PASSED_MAX;
-            if is_enough || !self.fits(&change.key, value.as_ref()) {
-                // At the beginning of a round nothing has gathered yet, however fast the writers are.
-                let is_short = added <= CHANGES_ENOUGH && sent_before > 0;
-                self.may_rest = is_short && next.rounds <= 1 && is_ahead_by(RESTS_PERCENT);
+            let value = self.current_value(&change)?;
+            if !self.fits(&change.key, value.as_ref()) {
                 return self.remaining(number, &change, changes);
             }
-            if has_come {
-                passed += 1;
-                bytes += ROW_OVERHEAD_BYTES as u64 + u64::from(change.bytes);
-            } else {
-                added += 1;
-                bytes += size(&change.key, value.as_ref()) as u64;
-                self.add(change.kind, change.key, value);
-            }
-            next.counter = number;
-            // What a piece takes beyond its round does not make that look longer.
+            // Changes beyond the end of the round do not count towards its size.
             if number <= next.round_until {
-                next.round_bytes = sent_before.saturating_add(bytes);
+                next.round_bytes = next.round_bytes.saturating_add(size(&change.key, value.as_ref()) as u64);
             }
+            self.add(change.kind, change.key, value);
+            next.counter = number;
         }
         Ok(0)
     }
@@ -263,11 +224,12 @@ impl<'r> Cutter<'r> {
         }))
     }
 
-    // The bytes of this change and those that follow. Only whether they are little must be known; the rest is taken to be like the first ones.
+    // Estimates the bytes of this change and all later ones. It is exact up to the seal threshold, and
+    // extrapolated beyond it.
     fn remaining(&self, first: u64, change: &ChangeRow, more: Rows<'_>) -> Result<u64, EngineError> {
         let (mut seen, mut bytes) = (first, u64::from(change.bytes).max(1));
         for row in more {
-            if bytes > self.little_bytes {
+            if bytes > self.seal_when_bytes {
                 let all = u128::from(bytes) * u128::from(self.moving.changes.saturating_sub(first) + 1);
                 return Ok(u64::try_from(all / u128::from(seen - first + 1)).unwrap_or(u64::MAX).max(bytes));
             }
@@ -278,25 +240,10 @@ impl<'r> Cutter<'r> {
     }
 
     fn is_far_from_the_end(&self, cursor: &TransferCursor) -> bool {
-        !self.moving.sealed && self.moving.changes.saturating_sub(cursor.counter) > CHANGES_LAST
+        !self.moving.sealed && self.moving.changes.saturating_sub(cursor.counter) > CHANGES_FAR
     }
 
-    // About how many rows have changed after change `number`, by those in the middle: the older a change, the likelier a later one has
-    // replaced it. Of a lane's changes hardly any is left, and they are half of all.
-    fn gathered(&self, number: u64) -> Result<u64, EngineError> {
-        let made = self.moving.changes.saturating_sub(number);
-        let count = made.min(CHANGES_SAMPLE);
-        if count == 0 {
-            return Ok(0);
-        }
-        let key = |number: u64| RowKey::Change { home: self.home, number: number.saturating_add(1) }.encode();
-        let after = number + (made - count) / 2;
-        let mut sample = self.rows.scan(&key(after), &key(after + count));
-        let left = sample.try_fold(0, |left: u64, row| row.map(|_| left + 1))?;
-        Ok(made.saturating_mul(left) / count)
-    }
-
-    fn present(&self, change: &ChangeRow) -> Result<Option<Bytes>, EngineError> {
+    fn current_value(&self, change: &ChangeRow) -> Result<Option<Bytes>, EngineError> {
         let table = match change.kind {
             RowKind::Data => Table::Data,
             RowKind::Session => Table::Session,
@@ -304,9 +251,9 @@ impl<'r> Cutter<'r> {
         self.rows.get(&self.home.key(table, &[&change.key]))
     }
 
-    // At least one row, however large.
+    // The first row always fits, however large it is.
     fn fits(&self, key: &Bytes, value: Option<&Bytes>) -> bool {
-        self.piece.is_empty() || self.bytes + size(key, value) <= self.bytes_max
+        self.chunk_rows.is_empty() || self.bytes + size(key, value) <= self.bytes_max
     }
 
     fn add(&mut self, kind: RowKind, key: Bytes, value: Option<Bytes>) {
@@ -316,10 +263,10 @@ impl<'r> Cutter<'r> {
             return;
         }
         self.bytes += size(&key, value.as_ref());
-        self.piece.push(Row { kind: kind.into(), key, value });
+        self.chunk_rows.push(Row { kind: kind.into(), key, value });
     }
 
-    // What the base copy still has to send after `sent` bytes. Never 0: only a finished delta says that.
+    // Estimates what the base copy has left after `sent` bytes. Never 0, which would mean that the copy has caught up.
     fn estimate(&self, sent: u64) -> u64 {
         let per_key = (ROW_OVERHEAD_BYTES + DataRow::HEADER_BYTES) as u64;
         let per_session = (ROW_OVERHEAD_BYTES + SessionRow::TYPICAL_BYTES) as u64;
@@ -327,22 +274,21 @@ impl<'r> Cutter<'r> {
         (rows + self.state.sessions * per_session).saturating_sub(sent).max(1)
     }
 
-    fn chunk(self, cursor: TransferCursor, next: TransferCursor, remaining_bytes: u64, last: bool) -> Chunk {
+    fn finish(self, cursor: TransferCursor, next: TransferCursor, remaining_bytes: u64, last: bool) -> Chunk {
         let closing =
             Last { counter: self.state.counter, time_ms: self.state.time_ms, floor_ms: self.state.floor_ms };
         Chunk {
             cursor: Some(cursor),
             next: Some(next),
-            rows: self.piece,
+            rows: self.chunk_rows,
             last: last.then_some(closing),
             remaining_bytes,
-            may_rest: self.may_rest,
             ..Chunk::default()
         }
     }
 }
 
-/// What a row counts in a chunk.
+/// Returns the size of a row in a chunk.
 pub(crate) fn size(key: &Bytes, value: Option<&Bytes>) -> usize {
     ROW_OVERHEAD_BYTES + key.len() + value.map_or(0, Bytes::len)
 }

@@ -104,7 +104,6 @@ fn answers_are_as_the_contract_says() {
         round_until: 3,
         round_bytes: 4,
         bytes_before: 5,
-        watermarks: vec![kv::Watermark { key: bytes("w"), changes: 6 }],
     };
     same("flotilla.kv.v1.TransferCursor", &cursor);
 }

@@ -19,7 +19,7 @@ pub use reply::{Code, Hint, Reply};
 pub use status::{GroupStatus, MoveStatus, ShardPhase, ShardStatus};
 pub use transfer::ROUNDS_SEALED;
 pub use transfer::{
-    BulkRows, Chunk, Expiring, Last, Row, RowKind, TransferAnswer, TransferCursor, TransferPhase, Watermark,
+    BulkRows, Chunk, Expiring, Last, Row, RowKind, TransferAnswer, TransferCursor, TransferPhase,
 };
 
 /// Who writes, and the how-manieth write it is: the same on every retry of one write.

@@ -27,20 +27,6 @@ pub struct TransferCursor {
     /// `Delta`: how many the one before has sent.
     #[prost(uint64, tag = "7")]
     pub bytes_before: u64,
-    /// Which changes came with the data rows themselves, by ascending key. They are not sent again.
-    #[prost(message, repeated, tag = "8")]
-    pub watermarks: Vec<Watermark>,
-}
-
-/// The data rows from a key on were copied with all changes up to a number.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Watermark {
-    /// The first key.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: Bytes,
-    /// The number of the last change.
-    #[prost(uint64, tag = "2")]
-    pub changes: u64,
 }
 
 /// The parts of a copy, in order.
@@ -124,7 +110,7 @@ pub struct Last {
     pub floor_ms: u64,
 }
 
-/// One piece of a moving shard: at least one row, unless it is the end or passes only changes that came with the rows; about 1 MiB.
+/// One chunk of a moving shard. It has at least one row, unless the copy has caught up with the source.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Chunk {
     /// The shard.
@@ -151,9 +137,6 @@ pub struct Chunk {
     /// In the log: the rows travel beside the command, and there are none above.
     #[prost(message, optional, tag = "8")]
     pub bulk: Option<BulkRows>,
-    /// The copy of changes is so far ahead of the writers that it may rest. For the new owner's leader: never in the log.
-    #[prost(bool, tag = "9")]
-    pub may_rest: bool,
 }
 
 impl Chunk {

@@ -1,6 +1,7 @@
-//! Copies of a shard that many clients write to all the while. One that is faster than they are catches up, however many pieces of
-//! changes that takes: nothing says that writers should be slowed, and the seal is asked for when little remains. One that is slower
-//! is known to be, and ends all the same. The old owner has no clock here: so many writes come with each piece.
+//! Convergence of a move under sustained writes. A copy that outruns the writers catches up without throttling
+//! them, and asks for the seal when little remains. A slower copy is detected, and still ends.
+//!
+//! There is no clock here: a fixed number of writes follows each chunk.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -20,19 +21,17 @@ use flotilla_types::{
 
 const NOW_MS: u64 = 1_000_000;
 /// About thirty rows.
-const PIECE_BYTES: usize = 4096;
+const CHUNK_BYTES: usize = 4096;
 
 /// How a copy went until the seal was asked for.
 struct Chase {
-    /// Pieces of changes.
-    pieces: u32,
+    /// Chunks of changes.
+    chunks: u32,
     /// Rounds of them that were hardly smaller than the one before, and the first.
     rounds: u32,
     remaining_bytes: u64,
-    /// How many rows each piece had, and whether it could travel as a table.
+    /// How many rows each chunk had, and whether it could travel as a table.
     all: Vec<(usize, bool)>,
-    /// After how many the new owner was told that it may rest.
-    rests: u32,
 }
 
 // Applies commands together, as a busy group does.
@@ -72,7 +71,7 @@ fn owners(keys: u64) -> (Replica, Replica) {
     (source, target)
 }
 
-/// The next piece that the new owner asks for, and whether it asks for the seal with it.
+/// The next chunk that the new owner asks for, and whether it asks for the seal with it.
 fn next_pull(target: &Replica) -> (TransferCursor, bool) {
     let pull = target.kv.actions().into_iter().find_map(|action| match action {
         Action::Pull { cursor, seal, .. } => Some((cursor, seal)),
@@ -88,57 +87,51 @@ fn ask(source: &Replica, cursor: TransferCursor, seal: bool, bytes_max: usize) -
     answer
 }
 
-fn piece(source: &Replica, cursor: TransferCursor, bytes_max: usize) -> Chunk {
-    let TransferAnswer::Chunk(chunk) = ask(source, cursor, false, bytes_max) else { panic!("no piece") };
+fn read_chunk(source: &Replica, cursor: TransferCursor, bytes_max: usize) -> Chunk {
+    let TransferAnswer::Chunk(chunk) = ask(source, cursor, false, bytes_max) else { panic!("no chunk") };
     chunk
 }
 
-/// The hardest case: no change comes with its row.
-fn chase(keys: u64, writes_per_piece: u64, bytes_max: usize) -> Chase {
-    chase_with(keys, writes_per_piece, bytes_max, false)
-}
-
-fn chase_with(keys: u64, writes_per_piece: u64, bytes_max: usize, watermarks: bool) -> Chase {
+/// Copies a shard until the target asks for the seal, with `writes_per_chunk` writes after each chunk.
+fn chase(keys: u64, writes_per_chunk: u64, bytes_max: usize) -> Chase {
     let (mut source, mut target) = owners(keys);
-    let (mut written, mut pieces, mut remaining_bytes) = (keys, 0, 0);
-    let (mut all, mut rests) = (Vec::new(), 0);
+    let (mut written, mut chunks, mut remaining_bytes) = (keys, 0, 0);
+    let mut all = Vec::new();
     loop {
         let (cursor, seal) = next_pull(&target);
         if seal {
-            return Chase { pieces, rounds: cursor.rounds, remaining_bytes, all, rests };
+            return Chase { chunks, rounds: cursor.rounds, remaining_bytes, all };
         }
-        pieces += u32::from(cursor.phase() == TransferPhase::Delta);
-        assert!(pieces < 1000, "it does not end");
-        let mut chunk = piece(&source, cursor, bytes_max);
-        chunk.next.iter_mut().filter(|_| !watermarks).for_each(|next| next.watermarks.clear());
+        chunks += u32::from(cursor.phase() == TransferPhase::Delta);
+        assert!(chunks < 1000, "it does not end");
+        let chunk = read_chunk(&source, cursor, bytes_max);
         remaining_bytes = chunk.remaining_bytes;
-        rests += u32::from(chunk.may_rest);
         let (rows, insert) = (chunk.rows.len(), Command { kind: Some(Kind::InsertShards(chunk)) });
         all.push((rows, target.kv.part(&insert, 1).is_some()));
         apply(&mut target, insert.kind);
-        apply(&mut source, writes(written..written + writes_per_piece, keys));
-        written += writes_per_piece;
+        apply(&mut source, writes(written..written + writes_per_chunk, keys));
+        written += writes_per_chunk;
     }
 }
 
 #[test]
 fn a_copy_that_is_faster_than_the_writers_catches_up_with_them() {
-    let Chase { pieces, rounds, remaining_bytes, .. } = chase(4000, 15, PIECE_BYTES);
-    assert!(pieces > 64, "only {pieces} pieces of changes: there was nothing to chase");
+    let Chase { chunks, rounds, remaining_bytes, .. } = chase(4000, 15, CHUNK_BYTES);
+    assert!(chunks > 64, "only {chunks} chunks of changes: there was nothing to chase");
     assert_eq!(rounds, 1, "only the first: nobody is slowed");
     assert!(remaining_bytes <= 64 * 1024, "{remaining_bytes} bytes are left for the pause");
 }
 
 #[test]
 fn a_copy_that_is_slower_than_the_writers_ends_after_some_rounds() {
-    let Chase { pieces, rounds, remaining_bytes, .. } = chase(2000, 60, PIECE_BYTES);
-    assert_eq!(rounds, 7, "after {pieces} pieces");
+    let Chase { chunks, rounds, remaining_bytes, .. } = chase(2000, 60, CHUNK_BYTES);
+    assert_eq!(rounds, 7, "after {chunks} chunks");
     assert!(remaining_bytes > 64 * 1024, "{remaining_bytes} bytes: they were caught up with");
 }
 
 #[test]
 fn a_copy_whose_rounds_are_short_because_writers_overtake_it_ends_too() {
-    assert_eq!(chase(2000, 200, PIECE_BYTES).rounds, 7);
+    assert_eq!(chase(2000, 200, CHUNK_BYTES).rounds, 7);
 }
 
 #[test]
@@ -147,64 +140,45 @@ fn a_copy_that_stood_still_catches_up_again_before_the_seal() {
     let (mut source, mut target) = owners(10);
     let mut copy = |source: &Replica| {
         let (cursor, seal) = next_pull(&target);
-        let TransferAnswer::Chunk(chunk) = ask(source, cursor, seal, PIECE_BYTES) else { panic!("no piece") };
+        let TransferAnswer::Chunk(chunk) = ask(source, cursor, seal, CHUNK_BYTES) else { panic!("no chunk") };
         apply(&mut target, [Kind::InsertShards(chunk)]);
         next_pull(&target)
     };
     let (cursor, seal) = copy(&source);
     assert!(seal, "nothing remains");
-    assert_eq!(ask(&source, cursor.clone(), seal, PIECE_BYTES), TransferAnswer::SealFirst);
+    assert_eq!(ask(&source, cursor.clone(), seal, CHUNK_BYTES), TransferAnswer::SealFirst);
     apply(&mut source, writes(10..KEYS, KEYS));
     assert!(!copy(&source).1, "it has heard that much remains");
     let chased_enough = TransferCursor { rounds: 7, ..cursor };
-    assert_eq!(ask(&source, chased_enough, seal, PIECE_BYTES), TransferAnswer::SealFirst);
+    assert_eq!(ask(&source, chased_enough, seal, CHUNK_BYTES), TransferAnswer::SealFirst);
 }
 
 #[test]
-fn the_last_long_piece_of_rows_is_a_table_too() {
+fn the_last_long_chunk_of_rows_is_a_table_too() {
     // The second has the last row, and the one session.
     assert_eq!(chase(2000, 0, 1 << 20).all, [(1999, true), (2, false)]);
 }
 
 #[test]
-fn the_seal_follows_a_short_piece() {
-    // What was written while the rows were copied fits into one long piece.
+fn the_seal_follows_a_short_chunk() {
+    // What was written while the rows were copied fits into one long chunk.
     let Chase { all, .. } = chase(16_000, 100, 256 << 10);
     assert!(matches!(all[..], [.., (600.., false), (..=101, false)]), "{all:?}");
 }
 
 #[test]
-fn a_copy_that_is_far_ahead_takes_few_changes_at_a_time() {
-    let Chase { all, rounds, remaining_bytes, .. } = chase(80_000, 50, 256 << 10);
-    let changes: Vec<_> = all.iter().filter(|(_, table)| !table).map(|(rows, _)| *rows).collect();
-    // The first of them also has the last rows, and the one session.
-    assert!(matches!(changes[..], [_, 128, 128, .., ..=51]), "{changes:?}");
-    assert_eq!((rounds, remaining_bytes), (1, 0));
-}
-
-#[test]
-fn small_pieces_are_no_reason_to_slow_writers() {
-    for writes_per_piece in (50..=450).step_by(25) {
-        let Chase { all, rounds, .. } = chase(20_000, writes_per_piece, 256 << 10);
-        assert_eq!(rounds, 1, "{writes_per_piece} writes with each of {all:?}");
+fn small_chunks_are_no_reason_to_slow_writers() {
+    for writes_per_chunk in (50..=450).step_by(25) {
+        let Chase { all, rounds, .. } = chase(20_000, writes_per_chunk, 256 << 10);
+        assert_eq!(rounds, 1, "{writes_per_chunk} writes with each of {all:?}");
     }
 }
 
 #[test]
-fn only_a_copy_that_is_twice_as_fast_as_the_writers_may_rest() {
-    // Each write is two changes, but those of the lane replace each other.
-    let Chase { pieces, rests, rounds, .. } = chase(80_000, 50, 256 << 10);
-    assert!(rounds == 1 && rests >= 10, "{rests} rests in {pieces} pieces");
-    let Chase { pieces, rests, rounds, .. } = chase(80_000, 150, 256 << 10);
-    assert!(rounds == 1 && rests == 0, "{rests} rests in {pieces} pieces");
-}
-
-#[test]
-fn a_copy_ends_whose_changes_are_all_replaced_between_two_pieces() {
-    for (keys, writes_per_piece) in [(2000, 2000), (1500, 3000), (1100, 1100), (3000, 3000)] {
-        let Chase { rounds, rests, .. } = chase(keys, writes_per_piece, 256 << 10);
+fn a_copy_ends_whose_changes_are_all_replaced_between_two_chunks() {
+    for (keys, writes_per_chunk) in [(2000, 2000), (1500, 3000), (1100, 1100), (3000, 3000)] {
+        let Chase { rounds, .. } = chase(keys, writes_per_chunk, 256 << 10);
         assert_eq!(rounds, 7, "{keys} keys");
-        assert!(rests <= 2, "{keys} keys: {rests} rests, while writers were slowed");
     }
 }
 
@@ -222,11 +196,11 @@ impl Reader for Unsorted<'_> {
 }
 
 #[test]
-fn the_last_piece_is_cut_from_single_rows_unless_it_is_long() {
+fn the_last_chunk_is_cut_from_single_rows_unless_it_is_long() {
     // A write is two changes.
     for (count, is_brief) in [(0, true), (1, true), (512, true), (513, false)] {
         let (mut source, mut target) = owners(10);
-        let rows = piece(&source, next_pull(&target).0, PIECE_BYTES);
+        let rows = read_chunk(&source, next_pull(&target).0, CHUNK_BYTES);
         apply(&mut target, [Kind::InsertShards(rows)]);
         let cursor = Some(next_pull(&target).0);
         apply(&mut source, writes(10..10 + count, 300));
@@ -240,7 +214,7 @@ fn the_last_piece_is_cut_from_single_rows_unless_it_is_long() {
         let view = source.engine.view();
         let rows: &dyn Reader = if is_brief { &Unsorted(&view) } else { &view };
         let Ok(Answer::Transfer(TransferAnswer::Chunk(last))) = source.kv.query(rows, query) else {
-            panic!("no piece")
+            panic!("no chunk")
         };
         // Each key once, and the lane.
         assert_eq!(last.rows.len() as u64, count.min(300) + count.min(1), "{count} writes");
@@ -255,12 +229,12 @@ fn changes_from_before_the_round_are_not_cut_in_the_middle_of_other_work() {
     let mut briefs = Vec::new();
     while !briefs.contains(&true) {
         let (shard, config, bytes_max, cursor) =
-            (ShardId(0), ConfigNum(2), PIECE_BYTES, next_pull(&target).0);
+            (ShardId(0), ConfigNum(2), CHUNK_BYTES, next_pull(&target).0);
         let query = Query::Transfer { shard, config, cursor: Some(cursor.clone()), seal: false, bytes_max };
         briefs.push(source.kv.is_brief(&query));
         assert!(briefs.len() < 100, "none is brief");
-        let chunk = piece(&source, cursor, bytes_max);
-        assert_eq!(chunk.rows.is_empty(), briefs.contains(&true), "piece {}", briefs.len());
+        let chunk = read_chunk(&source, cursor, bytes_max);
+        assert_eq!(chunk.rows.is_empty(), briefs.contains(&true), "chunk {}", briefs.len());
         apply(&mut target, [Kind::InsertShards(chunk)]);
     }
 }
@@ -280,18 +254,18 @@ impl Reader for Watched<'_> {
 }
 
 #[test]
-fn what_a_heavy_piece_will_read_is_known_before() {
+fn what_a_heavy_chunk_will_read_is_known_before() {
     let (mut source, mut target) = owners(2000);
     let mut heavy = Vec::new();
     while let (cursor, false) = next_pull(&target) {
-        let chunk = piece(&source, cursor, 3 * PIECE_BYTES);
+        let chunk = read_chunk(&source, cursor, 3 * CHUNK_BYTES);
         let insert = Command { kind: Some(Kind::InsertShards(chunk)) };
         let view = target.engine.view();
         let [before, then] = [(); 2].map(|()| Watched(&view, RefCell::default()));
         target.kv.prefetch(&before, &insert).expect("memory does not fail");
         target.kv.clone().apply(&mut Txn::new(&then), insert.clone()).expect("memory does not fail");
         let (is_heavy, read) = (ShardKv::is_heavy(&insert), then.1.into_inner());
-        // What a piece has written itself it does not read.
+        // What a chunk has written itself it does not read.
         assert!(read.is_subset(&before.1.into_inner()));
         assert!(is_heavy || read.len() < 32, "{} rows are read", read.len());
         heavy.push(is_heavy);
@@ -303,61 +277,6 @@ fn what_a_heavy_piece_will_read_is_known_before() {
         }
     }
     assert!(matches!(heavy[..], [false, .., true, true]), "{heavy:?}");
-}
-
-#[test]
-fn changes_that_are_passed_over_slow_no_writers_and_hide_none_that_are_too_fast() {
-    for writes_per_piece in (50..=450).step_by(50) {
-        let Chase { all, rounds, .. } = chase_with(80_000, writes_per_piece, 256 << 10, true);
-        assert_eq!(rounds, 1, "{writes_per_piece} writes with each of {all:?}");
-    }
-    assert_eq!(chase_with(2000, 60, PIECE_BYTES, true).rounds, 7);
-}
-
-#[test]
-fn what_changes_ahead_of_the_copy_is_sent_once() {
-    const KEYS: u64 = 8000;
-    let (mut source, mut target) = owners(KEYS);
-    let (mut written, mut sent) = (KEYS, 0);
-    while let (cursor, false) = next_pull(&target) {
-        let is_base = cursor.phase() == TransferPhase::Rows;
-        let chunk = piece(&source, cursor, 32 << 10);
-        sent += chunk.rows.len() as u64;
-        apply(&mut target, [Kind::InsertShards(chunk)]);
-        let more = if is_base { 160 } else { 0 };
-        apply(&mut source, writes(written..written + more, KEYS));
-        written += more;
-    }
-    let (changed, again) = (written - KEYS, sent - KEYS);
-    assert!(changed > 4000 && again < changed * 6 / 10, "of {changed} keys that changed {again} came again");
-}
-
-#[test]
-fn a_piece_passes_over_only_so_many_changes() {
-    let (mut source, mut target) = owners(10);
-    apply(&mut source, writes(10..10_000, 10_000));
-    let mut pieces = Vec::new();
-    while let (cursor, false) = next_pull(&target) {
-        let chunk = piece(&source, cursor, 4 << 20);
-        pieces.push(chunk.rows.len());
-        apply(&mut target, [Kind::InsertShards(chunk)]);
-    }
-    // All rows but the last; that and the lane; nothing; the lane's change.
-    assert!(matches!(pieces[..], [(9000..), 2, 0, 0, 0, 1]), "{pieces:?}");
-    assert_eq!(next_pull(&target).0.watermarks, [], "they are not carried through the pause");
-}
-
-#[test]
-fn a_piece_that_trusts_in_newer_rows_than_were_installed_is_not() {
-    let (mut source, mut target) = owners(100);
-    let start = next_pull(&target).0;
-    let older = piece(&source, start.clone(), PIECE_BYTES);
-    apply(&mut source, writes(100..200, 100));
-    let newer = piece(&source, start, PIECE_BYTES).next.expect("more follows");
-    assert_eq!(older.next.as_ref().map(|next| &next.key), Some(&newer.key), "both end at one place");
-    let ahead = piece(&source, newer, PIECE_BYTES);
-    apply(&mut target, [Kind::InsertShards(older.clone()), Kind::InsertShards(ahead)]);
-    assert_eq!(Some(next_pull(&target).0), older.next);
 }
 
 #[test]

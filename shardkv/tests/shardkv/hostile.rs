@@ -8,7 +8,7 @@ use flotilla_shardkv::api::command::{AtConfig, Kind, Reported, Seal, Tick, Write
 use flotilla_shardkv::api::freeze::{Freeze, LapseFreeze, RenewFreeze, Thaw};
 use flotilla_shardkv::api::op::{self, Op};
 use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
-use flotilla_shardkv::api::{Chunk, Code, Command, Last, Query, Row, TransferCursor, Watermark, WriteId};
+use flotilla_shardkv::api::{Chunk, Code, Command, Last, Query, Row, TransferCursor, WriteId};
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::world::{self, Group, invariants};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine, Wire};
@@ -73,11 +73,10 @@ fn id() -> impl Strategy<Value = Option<WriteId>> {
 
 fn cursor() -> impl Strategy<Value = Option<TransferCursor>> {
     let round = (small(), number(), number(), number());
-    let mark = (bytes(), number()).prop_map(|(key, changes)| Watermark { key, changes });
-    let parts = (0i32..4, bytes(), number(), round, prop::collection::vec(mark, 0..3));
-    let cursor = parts.prop_map(|(phase, key, counter, round, watermarks)| {
+    let parts = (0i32..4, bytes(), number(), round);
+    let cursor = parts.prop_map(|(phase, key, counter, round)| {
         let (rounds, round_until, round_bytes, bytes_before) = round;
-        TransferCursor { phase, key, counter, rounds, round_until, round_bytes, bytes_before, watermarks }
+        TransferCursor { phase, key, counter, rounds, round_until, round_bytes, bytes_before }
     });
     prop::option::weighted(0.7, cursor)
 }
@@ -121,7 +120,6 @@ fn chunk() -> BoxedStrategy<Chunk> {
             last,
             remaining_bytes,
             bulk: None,
-            may_rest: false,
         })
         .boxed()
 }

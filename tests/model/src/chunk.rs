@@ -81,13 +81,6 @@ impl Chunk {
         }
     }
 
-    /// Leaves out the keys whose change came with their base chunk. For a delta chunk read from `source`.
-    pub fn pass_over(&mut self, source: &Shard, watermarks: [u8; KEYS]) {
-        (0..KEYS)
-            .filter(|key| source.changes[*key] <= watermarks[*key])
-            .for_each(|key| self.rows[key] = None);
-    }
-
     /// Puts the chunk into the new owner's data.
     pub fn install(&self, data: &mut Data, omission: Option<Omission>) {
         for (row, new) in data.rows.iter_mut().zip(self.rows) {

@@ -24,27 +24,11 @@ impl Moves {
             return None;
         }
         let seal_asked = state.seals[number] & bit(source.at) != 0;
-        let mut chunk = Chunk::read(source, cursor, seal_asked, self.omission)?;
+        let chunk = Chunk::read(source, cursor, seal_asked, self.omission)?;
         let mut next = state.clone();
-        match cursor {
-            _ if !self.schedule.watermarks => {}
-            Cursor::Base(key) => self.note_watermark(&mut next, request, usize::from(key), source),
-            Cursor::Delta(_) => chunk.pass_over(source, shard.watermarks),
-        }
         self.install(next.shard_mut(to, number), &chunk);
         self.advance(&mut next, to, number);
         Some(next)
-    }
-
-    fn note_watermark(&self, next: &mut State, request: Request, key: usize, source: &Shard) {
-        let (number, to, from, ..) = request;
-        let is_of_another = self.omits(Omission::WatermarkOfAnotherChunk);
-        let changed = if is_of_another { next.shard(from, number).changed } else { source.changed };
-        let marks = &mut next.shard_mut(to, number).watermarks;
-        marks[key] =
-            if self.omits(Omission::WatermarkNotLowered) { marks[key].max(changed) } else { changed };
-        let mark = marks[key];
-        marks[key..].fill(mark);
     }
 
     fn install(&self, shard: &mut Shard, chunk: &Chunk) {
@@ -55,7 +39,6 @@ impl Moves {
             shard.installed |= bit(shard.at);
             shard.debts |= bit(shard.at);
             shard.handed_to = None;
-            shard.watermarks = Default::default();
             if !self.omits(Omission::InsertState) {
                 shard.cursor = Cursor::Base(0);
             }
@@ -146,7 +129,6 @@ impl Moves {
             shard.data.rows = rows;
         }
         (shard.phase, shard.cursor, shard.handed_to) = (Phase::Absent, Cursor::Base(0), Some(from));
-        shard.watermarks = Default::default();
         self.advance(&mut next, to, number);
         Some(next)
     }

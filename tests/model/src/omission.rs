@@ -39,10 +39,6 @@ pub enum Omission {
     FirstChangeRow,
     /// `next` is set past the last change row really included.
     NextTooFar,
-    /// A base chunk from a lagging replica leaves the watermark of the one before it.
-    WatermarkNotLowered,
-    /// The watermark is that of a newer answer to the same question, which was not installed.
-    WatermarkOfAnotherChunk,
     /// Change rows are numbered by the write counter, and those of one write are split between chunks.
     SplitCounter,
     /// A failed compare leaves no change row for its session.

@@ -63,8 +63,6 @@ pub struct Schedule {
     pub ticks: bool,
     /// Whether a source that is not yet sealed may abort a move that a later config takes back.
     pub cancels: bool,
-    /// Whether the copy passes over changes that came with their rows. The code may leave that out for any row.
-    pub watermarks: bool,
     /// A group that may die for good, and when.
     pub mortal: Option<(Gid, Death)>,
     /// A group that never does anything at all.
@@ -87,7 +85,6 @@ impl Schedule {
             scripts: Vec::new(),
             ticks: false,
             cancels: false,
-            watermarks: false,
             mortal: None,
             absent: None,
         }
@@ -108,12 +105,6 @@ impl Schedule {
     /// Lets sources abort moves that a later config takes back.
     pub fn cancelling(mut self) -> Self {
         self.cancels = true;
-        self
-    }
-
-    /// Lets the copy pass over changes that came with their rows.
-    pub fn with_watermarks(mut self) -> Self {
-        self.watermarks = true;
         self
     }
 

@@ -40,8 +40,6 @@ pub struct Shard {
     pub phase: Phase,
     /// What the copy asks for next; the start when there is none.
     pub cursor: Cursor,
-    /// Beside the cursor, for each key: the last change that its base chunk had seen.
-    pub watermarks: [u8; KEYS],
     /// Rows, sessions, counter, time, floor.
     pub data: Data,
     /// Change rows: for each key, then for each lane, the number of its last change; 0 is none.
@@ -63,7 +61,6 @@ impl Shard {
             at: 1,
             phase: Phase::Absent,
             cursor: Cursor::Base(0),
-            watermarks: [0; KEYS],
             data: Data::default(),
             changes: [0; KEYS + CLIENTS],
             changed: 0,

@@ -108,17 +108,6 @@ fn next_is_set_too_far() {
 }
 
 #[test]
-fn a_lagging_replica_does_not_lower_the_watermark() {
-    let writes = Schedule::chain(&[S, T]).client(&[append(1)]);
-    catches(Omission::WatermarkNotLowered, NOTHING_LOST, writes.with_watermarks());
-}
-
-#[test]
-fn the_watermark_is_of_a_chunk_that_was_not_installed() {
-    catches(Omission::WatermarkOfAnotherChunk, NOTHING_LOST, one_move().with_watermarks());
-}
-
-#[test]
 fn changes_of_one_counter_are_split() {
     catches(Omission::SplitCounter, NOTHING_DOUBLED, one_move());
 }

@@ -122,14 +122,3 @@ fn time_passes_while_moves_are_taken_back() {
     let schedule = Schedule::chain(&[S, T, S, T]).ticking().cancelling();
     holds(schedule.client(&[put_with_ttl(0), append(1).late()]).client(&[append(1)]), 934_000);
 }
-
-#[test]
-fn changes_that_came_with_their_rows_are_passed_over() {
-    holds(busy_clients(Schedule::chain(&[S, T, S]).with_watermarks()), 265_000);
-}
-
-#[test]
-fn changes_are_passed_over_while_time_passes_and_moves_are_taken_back() {
-    let schedule = Schedule::chain(&[S, T, S]).ticking().cancelling().with_watermarks();
-    holds(schedule.client(&[put_with_ttl(0), append(1)]).client(&[delete(1)]), 515_000);
-}

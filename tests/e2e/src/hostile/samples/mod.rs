@@ -58,7 +58,6 @@ fn kv_requests() -> Vec<Valid> {
         round_until: 9,
         round_bytes: 9,
         bytes_before: 9,
-        watermarks: vec![kv::Watermark { key: Bytes::from_static(b"k"), changes: 9 }],
     });
     let pull = kv::GetShardsDataRequest {
         gid: 1,
