@@ -14,6 +14,7 @@ use crate::actions::{Action, Outcome};
 use crate::api::command::Kind;
 use crate::api::op::{Kind as OpKind, Op};
 use crate::api::{Answer, Code, Command, Query, Reply, Response, ShardPhase};
+use crate::invariants::{group_violation, shard_violation};
 use crate::options::Options;
 use crate::rows::RowKey;
 use crate::shard_txn::ShardTxn;
@@ -84,14 +85,29 @@ impl ShardKv {
 
     /// Replaces a shard's state, in memory and in its row.
     pub(crate) fn store(&mut self, rows: &mut Txn<'_>, shard: ShardId, state: ShardState) {
+        self.assert_legal_change(shard, &state);
         write_state(rows, shard, &state);
         self.mirror(shard, state);
     }
 
     /// The same after a client's write, of which a round has many: the row is written once, at its end.
     pub(crate) fn store_later(&mut self, shard: ShardId, state: ShardState) {
+        debug_assert!(
+            self.state(shard).serves(),
+            "a write was applied to shard {shard}, which does not serve"
+        );
+        self.assert_legal_change(shard, &state);
         self.written.insert(shard);
         self.mirror(shard, state);
+    }
+
+    fn assert_legal_change(&self, shard: ShardId, new: &ShardState) {
+        let old = self.state(shard);
+        debug_assert_eq!(
+            shard_violation(old, new, self.is_restoring()),
+            None,
+            "shard {shard}: {old:?} -> {new:?}"
+        );
     }
 
     fn mirror(&mut self, shard: ShardId, state: ShardState) {
@@ -102,6 +118,7 @@ impl ShardKv {
 
     /// Writes the group's own row.
     pub(crate) fn store_group(&mut self, rows: &mut Txn<'_>, group: GroupRow) {
+        debug_assert_eq!(group_violation(&self.group, &group), None, "{:?} -> {group:?}", self.group);
         rows.put(RowKey::Group.encode(), group.to_bytes());
         self.group = group;
     }

@@ -56,6 +56,8 @@
 //! * While a group is frozen, nothing changes that a dump holds: neither rows of homes, nor counters, times or floors.
 //! * `open` over the rows gives a machine equal to the one that wrote them.
 //!
+//! Builds with debug assertions check every change of a shard's state against these rules (see `invariants`).
+//!
 //! # Absent on purpose
 //!
 //! * A clock: time comes in commands, and only the shard's replicated time expires anything.
@@ -82,6 +84,7 @@ mod freeze;
 mod garbage;
 mod hint;
 mod install;
+mod invariants;
 mod kv;
 mod moves;
 mod options;

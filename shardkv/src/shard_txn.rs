@@ -98,8 +98,8 @@ impl ShardTxn<'_, '_> {
     pub(crate) fn set_stored(&mut self, key: &Bytes, place: Place, now: Option<(&DataRow, Bytes)>) {
         let Place { row_key, before } = place;
         if let Some(old) = before {
-            self.state.keys -= 1;
-            self.state.bytes -= key.len() as u64 + old.bytes;
+            subtract(&mut self.state.keys, 1);
+            subtract(&mut self.state.bytes, key.len() as u64 + old.bytes);
         }
         let mut new_expiry = 0;
         if let Some((new, stored)) = now {
@@ -161,7 +161,7 @@ impl ShardTxn<'_, '_> {
             return;
         }
         if let Some(bucket) = old {
-            self.state.sessions -= 1;
+            subtract(&mut self.state.sessions, 1);
             self.rows.delete(RowKey::SessionAge { home, bucket, client, lane: number }.encode());
         }
         if let Some(bucket) = new {
@@ -171,6 +171,12 @@ impl ShardTxn<'_, '_> {
             self.rows.put(RowKey::SessionAge { home, bucket, client, lane: number }.encode(), Bytes::new());
         }
     }
+}
+
+/// Lowers one of a shard's counts. They are exact, so an underflow is a bug, but not one to stop a server for.
+fn subtract(count: &mut u64, amount: u64) {
+    debug_assert!(*count >= amount, "a shard's count underflows: {count} - {amount}");
+    *count = count.saturating_sub(amount);
 }
 
 /// Where a key's data row is written, from when it was read: so its key is made once.

@@ -1,0 +1,130 @@
+//! The legal changes of a shard's state and of the group's row, asserted whenever apply stores one.
+//!
+//! They are debug assertions: they run in tests and in the simulator, and a release build does not stop for them,
+//! because no command may crash a server. Apply refuses every command that would violate one.
+
+use flotilla_types::mutants::{self, Bug};
+
+use crate::state::{GroupRow, Phase, Pulling, ShardState};
+
+/// Returns the invariant that is violated if a shard's state changes from `old` to `new`, if any.
+///
+/// `is_restoring` says whether the group is restoring a dump. Abandoning a restore resets its shards.
+pub(crate) fn shard_violation(
+    old: &ShardState,
+    new: &ShardState,
+    is_restoring: bool,
+) -> Option<&'static str> {
+    // This injected bug installs chunks into a serving shard. The history checkers must be the ones to find it.
+    if mutants::is(Bug::InstallTwice) {
+        return None;
+    }
+    let is_reset = is_restoring && new.counter == 0;
+    let takes_rows = old.serves() || matches!(old.phase, Some(Phase::Pulling(_)));
+    let counts = |state: &ShardState| (state.keys, state.bytes, state.sessions);
+    let is_unchanged = new.counter == old.counter && (new.phase.is_none() || counts(new) == counts(old));
+    first_violation([
+        (is_legal_transition(old.phase.as_ref(), new.phase.as_ref()), "illegal phase transition"),
+        (
+            old.phase.is_none() || new.acquired == old.acquired || is_reset,
+            "a present shard changed its prefix",
+        ),
+        (new.counter >= old.counter || is_reset, "the write counter went back"),
+        (new.time_ms >= old.time_ms, "the shard's time went back"),
+        (new.floor_ms >= old.floor_ms, "the session floor went back"),
+        (takes_rows || is_unchanged, "an absent or sealed shard was written to"),
+        (new.phase.is_some() || counts(new) == (0, 0, 0), "an absent shard counts rows"),
+    ])
+}
+
+/// Returns the invariant that is violated if the group's row changes from `old` to `new`, if any.
+pub(crate) fn group_violation(old: &GroupRow, new: &GroupRow) -> Option<&'static str> {
+    first_violation([
+        (matches!(new.config.checked_sub(old.config), Some(0 | 1)), "configurations must advance by one"),
+        ((old.reported..=new.config).contains(&new.reported), "the reported configuration is out of range"),
+        (new.deaths >= old.deaths, "the number of deleted shards went back"),
+        (new.thawed >= old.thawed && new.thaws >= old.thaws, "a thaw was forgotten"),
+        (old.restored == 0 || new.restored == old.restored, "a published restore was replaced"),
+    ])
+}
+
+fn first_violation<const N: usize>(invariants: [(bool, &'static str); N]) -> Option<&'static str> {
+    invariants.into_iter().find(|(holds, _)| !holds).map(|(_, violation)| violation)
+}
+
+// `None` is an absent shard. The crate's documentation draws these transitions.
+fn is_legal_transition(old: Option<&Phase>, new: Option<&Phase>) -> bool {
+    use Phase::{BePulling, Pulling, Serving};
+    match (old, new) {
+        (None, None | Some(Serving(_) | Pulling(_))) => true,
+        (Some(Pulling(old)), Some(Pulling(new))) => {
+            new.from == old.from && copy_phase(new) >= copy_phase(old)
+        }
+        // The final chunk is installed, or the move is rolled back.
+        (Some(Pulling(_)), Some(Serving(_)) | None) => true,
+        (Some(Serving(_)), Some(Serving(_))) => true,
+        (Some(Serving(_)), Some(BePulling(new))) => !new.sealed,
+        (Some(BePulling(old)), Some(BePulling(new))) => {
+            let is_same_move = (new.config, new.to, new.first) == (old.config, old.to, old.first);
+            is_same_move && new.changes >= old.changes && (new.sealed || !old.sealed)
+        }
+        // A move can be rolled back only before the seal, and a shard can be deleted only after it.
+        (Some(BePulling(old)), Some(Serving(_))) => !old.sealed,
+        (Some(BePulling(old)), None) => old.sealed,
+        _ => false,
+    }
+}
+
+fn copy_phase(pulling: &Pulling) -> i32 {
+    pulling.cursor.as_ref().map_or(0, |cursor| cursor.phase)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{BePulling, Serving};
+
+    fn leaving(sealed: bool) -> Option<Phase> {
+        Some(Phase::BePulling(BePulling { sealed, ..BePulling::default() }))
+    }
+
+    #[test]
+    fn only_the_documented_phase_transitions_are_legal() {
+        let pulling = Some(Phase::Pulling(Pulling::default()));
+        let phases = [None, pulling, Some(Phase::Serving(Serving {})), leaving(false), leaving(true)];
+        let successors = |old: &Option<Phase>| -> String {
+            let legal = phases.iter().zip("APSBX".chars());
+            legal
+                .filter(|(new, _)| is_legal_transition(old.as_ref(), new.as_ref()))
+                .map(|(_, name)| name)
+                .collect()
+        };
+        // Absent, Pulling, Serving, BePulling, and X for sealed.
+        assert_eq!(phases.each_ref().map(successors), ["APS", "APS", "SB", "SBX", "AX"]);
+    }
+
+    #[test]
+    fn regressions_and_writes_to_a_sealed_shard_are_violations() {
+        let old =
+            ShardState { phase: leaving(true), counter: 5, time_ms: 5, floor_ms: 5, ..Default::default() };
+        assert_eq!(shard_violation(&old, &old, false), None);
+        for new in [
+            ShardState { counter: 4, ..old.clone() },
+            ShardState { counter: 6, ..old.clone() },
+            ShardState { time_ms: 4, ..old.clone() },
+            ShardState { floor_ms: 4, ..old.clone() },
+            ShardState { sessions: 1, ..old.clone() },
+            ShardState { acquired: 1, ..old.clone() },
+            ShardState { phase: None, keys: 1, ..old.clone() },
+        ] {
+            assert!(shard_violation(&old, &new, false).is_some(), "{new:?}");
+        }
+    }
+
+    #[test]
+    fn configurations_advance_by_at_most_one() {
+        let row = |config| GroupRow { config, ..GroupRow::default() };
+        let legal = [4, 5, 6, 7].map(|config| group_violation(&row(5), &row(config)).is_none());
+        assert_eq!(legal, [false, true, true, false]);
+    }
+}
