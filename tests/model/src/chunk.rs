@@ -1,7 +1,7 @@
 //! What GetShardsData reads and InsertShards installs.
 
 use super::data::{CLIENTS, Data, KEYS, Row};
-use super::omission::Omission;
+use super::mutation::Mutation;
 use super::shard::{Cursor, Phase, Shard};
 
 /// An answer of the old owner. Each base chunk holds one key, the last also the lanes; each delta chunk one change.
@@ -26,15 +26,15 @@ impl Chunk {
         source: &Shard,
         cursor: Cursor,
         seal_asked: bool,
-        omission: Option<Omission>,
+        mutation: Option<Mutation>,
     ) -> Option<Self> {
         let sealed = match source.phase {
-            Phase::BePulling { sealed } => sealed || seal_asked && omission == Some(Omission::LastBeforeSeal),
+            Phase::BePulling { sealed } => sealed || seal_asked && mutation == Some(Mutation::LastBeforeSeal),
             _ => false,
         };
         match cursor {
             Cursor::Base(index) => Some(Self::base(source, usize::from(index))),
-            Cursor::Delta(seen) => Self::delta(source, seen, sealed, omission),
+            Cursor::Delta(seen) => Self::delta(source, seen, sealed, mutation),
         }
     }
 
@@ -53,9 +53,9 @@ impl Chunk {
         chunk
     }
 
-    fn delta(source: &Shard, seen: u8, sealed: bool, omission: Option<Omission>) -> Option<Self> {
+    fn delta(source: &Shard, seen: u8, sealed: bool, mutation: Option<Mutation>) -> Option<Self> {
         let beyond = |from: u8| source.changes.iter().copied().filter(move |number| *number > from);
-        if seen > source.changed && !omission.is_some_and(Omission::numbers_by_counter) {
+        if seen > source.changed && !mutation.is_some_and(Mutation::numbers_by_counter) {
             return None;
         }
         let Some(oldest) = beyond(seen).min() else {
@@ -64,29 +64,29 @@ impl Chunk {
             return sealed.then_some(chunk);
         };
         let newest = beyond(seen).max().unwrap_or(oldest);
-        let next = if omission == Some(Omission::NextTooFar) { newest } else { oldest };
+        let next = if mutation == Some(Mutation::NextTooFar) { newest } else { oldest };
         let mut chunk = Self::empty(source, Cursor::Delta(next));
         chunk.last = sealed && beyond(next).next().is_none();
         let items = source.changes.iter().enumerate().filter(|(_, number)| **number == oldest);
-        let items_max = if omission == Some(Omission::SplitCounter) { 1 } else { usize::MAX };
-        items.take(items_max).for_each(|(item, _)| chunk.include(source, item, omission));
+        let items_max = if mutation == Some(Mutation::SplitCounter) { 1 } else { usize::MAX };
+        items.take(items_max).for_each(|(item, _)| chunk.include(source, item, mutation));
         Some(chunk)
     }
 
-    fn include(&mut self, source: &Shard, item: usize, omission: Option<Omission>) {
+    fn include(&mut self, source: &Shard, item: usize, mutation: Option<Mutation>) {
         if item >= KEYS {
             self.lanes[item - KEYS] = Some(source.data.lanes[item - KEYS]);
-        } else if source.data.rows[item].is_some() || omission != Some(Omission::NoTombstones) {
+        } else if source.data.rows[item].is_some() || mutation != Some(Mutation::NoTombstones) {
             self.rows[item] = Some(source.data.rows[item]);
         }
     }
 
     /// Puts the chunk into the new owner's data.
-    pub fn install(&self, data: &mut Data, omission: Option<Omission>) {
+    pub fn install(&self, data: &mut Data, mutation: Option<Mutation>) {
         for (row, new) in data.rows.iter_mut().zip(self.rows) {
             *row = new.unwrap_or(*row);
         }
-        if omission != Some(Omission::SessionsStay) {
+        if mutation != Some(Mutation::SessionsStay) {
             for (lane, new) in data.lanes.iter_mut().zip(self.lanes) {
                 *lane = new.unwrap_or(*lane);
             }
@@ -94,13 +94,13 @@ impl Chunk {
         if !self.last {
             return;
         }
-        if omission != Some(Omission::CounterStays) {
+        if mutation != Some(Mutation::CounterStays) {
             data.counter = data.counter.max(self.counter);
         }
-        if omission != Some(Omission::TimeStays) {
+        if mutation != Some(Mutation::TimeStays) {
             data.time = data.time.max(self.time);
         }
-        if omission != Some(Omission::FloorStays) {
+        if mutation != Some(Mutation::FloorStays) {
             data.floor = data.floor.max(self.floor);
         }
     }

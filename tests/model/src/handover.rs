@@ -4,7 +4,7 @@
 
 use super::chunk::Chunk;
 use super::moves::Moves;
-use super::omission::Omission;
+use super::mutation::Mutation;
 use super::shard::{Cursor, Phase, Shard, bit};
 use super::state::{Request, State};
 
@@ -13,18 +13,19 @@ impl Moves {
     /// asker.
     pub(super) fn insert(&self, state: &State, request: Request, source: &Shard) -> Option<State> {
         let (number, to, _, num, cursor) = request;
-        if !source.is_source() || source.at != num && !self.omits(Omission::GetNum) {
+        if !source.is_source() || source.at != num && !self.has_mutation(Mutation::GetNum) {
             return None;
         }
         let shard = state.shard(to, number);
-        let pulling = matches!(shard.phase, Phase::Pulling { .. }) || self.omits(Omission::InsertState);
-        let num_fits = shard.at == num || self.omits(Omission::InsertNum);
-        let cursor_fits = shard.cursor == cursor || self.omits(Omission::InsertCursor);
+        let pulling =
+            matches!(shard.phase, Phase::Pulling { .. }) || self.has_mutation(Mutation::InsertState);
+        let num_fits = shard.at == num || self.has_mutation(Mutation::InsertNum);
+        let cursor_fits = shard.cursor == cursor || self.has_mutation(Mutation::InsertCursor);
         if !pulling || !num_fits || !cursor_fits {
             return None;
         }
         let seal_asked = state.seals[number] & bit(source.at) != 0;
-        let chunk = Chunk::read(source, cursor, seal_asked, self.omission)?;
+        let chunk = Chunk::read(source, cursor, seal_asked, self.mutation)?;
         let mut next = state.clone();
         self.install(next.shard_mut(to, number), &chunk);
         self.advance(&mut next, to, number);
@@ -32,14 +33,14 @@ impl Moves {
     }
 
     fn install(&self, shard: &mut Shard, chunk: &Chunk) {
-        chunk.install(&mut shard.data, self.omission);
+        chunk.install(&mut shard.data, self.mutation);
         shard.cursor = chunk.next;
         if chunk.last {
             shard.phase = Phase::Serving;
             shard.installed |= bit(shard.at);
             shard.debts |= bit(shard.at);
             shard.handed_to = None;
-            if !self.omits(Omission::InsertState) {
+            if !self.has_mutation(Mutation::InsertState) {
                 shard.cursor = Cursor::Base(0);
             }
         }
@@ -49,7 +50,7 @@ impl Moves {
     pub(super) fn seal(&self, state: &State, number: usize, num: u8, time: u8) -> Option<State> {
         let source = self.owner(number, num - 1);
         let shard = state.shard(source, number);
-        let num_fits = shard.at == num || self.omits(Omission::SealNum);
+        let num_fits = shard.at == num || self.has_mutation(Mutation::SealNum);
         if shard.phase != (Phase::BePulling { sealed: false }) || !num_fits {
             return None;
         }
@@ -66,9 +67,9 @@ impl Moves {
     pub(super) fn delete(&self, state: &State, number: usize, num: u8) -> Option<State> {
         let source = self.owner(number, num - 1);
         let shard = state.shard(source, number);
-        let num_fits = shard.at == num || self.omits(Omission::DeleteNum);
+        let num_fits = shard.at == num || self.has_mutation(Mutation::DeleteNum);
         let may_delete = match shard.phase {
-            Phase::BePulling { sealed } => sealed || self.omits(Omission::DeleteUnsealed),
+            Phase::BePulling { sealed } => sealed || self.has_mutation(Mutation::DeleteUnsealed),
             _ => false,
         };
         if !may_delete || !num_fits {
@@ -79,11 +80,11 @@ impl Moves {
         shard.phase = Phase::Absent;
         let rows = shard.data.rows;
         shard.data.forget_rows();
-        if self.omits(Omission::OldRowsVisible) {
+        if self.has_mutation(Mutation::OldRowsVisible) {
             shard.data.rows = rows;
         }
         shard.forget_changes();
-        if !self.omits(Omission::NoHandedTo) {
+        if !self.has_mutation(Mutation::NoHandedTo) {
             shard.handed_to = Some(self.owner(number, shard.at));
         }
         self.advance(&mut next, source, number);
@@ -96,7 +97,7 @@ impl Moves {
         let back = self.schedule.taken_back(number, num)?;
         let shard = state.shard(source, number);
         let may_abort = match shard.phase {
-            Phase::BePulling { sealed } => !sealed || self.omits(Omission::AbortSealed),
+            Phase::BePulling { sealed } => !sealed || self.has_mutation(Mutation::AbortSealed),
             _ => false,
         };
         if shard.at != num || !may_abort || state.groups[usize::from(source)].cfg < back {
@@ -117,7 +118,7 @@ impl Moves {
         let (source, to) = (self.owner(number, num - 1), self.owner(number, num));
         let shard = state.shard(to, number);
         let Phase::Pulling { from } = shard.phase else { return None };
-        let num_fits = shard.at == num || shard.at > num && self.omits(Omission::DropNum);
+        let num_fits = shard.at == num || shard.at > num && self.has_mutation(Mutation::DropNum);
         if !num_fits || !state.shard(source, number).is_past(num) {
             return None;
         }
@@ -125,7 +126,7 @@ impl Moves {
         let shard = next.shard_mut(to, number);
         let rows = shard.data.rows;
         shard.data.forget_rows();
-        if self.omits(Omission::DropKeepsRows) {
+        if self.has_mutation(Mutation::DropKeepsRows) {
             shard.data.rows = rows;
         }
         (shard.phase, shard.cursor, shard.handed_to) = (Phase::Absent, Cursor::Base(0), Some(from));
@@ -139,8 +140,9 @@ impl Moves {
         let (source, to) = (self.owner(number, num - 1), self.owner(number, num));
         let shard = state.shard(to, number);
         let was_asked = shard.installed & bit(num) != 0;
-        let is_done = state.shard(source, number).is_past(num) && !self.omits(Omission::RefuseOldDelete);
-        let settles = if self.omits(Omission::AckNum) { shard.debts } else { shard.debts & bit(num) };
+        let is_done =
+            state.shard(source, number).is_past(num) && !self.has_mutation(Mutation::RefuseOldDelete);
+        let settles = if self.has_mutation(Mutation::AckNum) { shard.debts } else { shard.debts & bit(num) };
         if !was_asked || !is_done || settles == 0 {
             return None;
         }

@@ -21,7 +21,7 @@
 //! * [`moves`], `writes`, `handover`: the rules, each with its guard; [`chunk`] is what a copy carries.
 //! * [`network`], `memory`: which steps are possible, and what they leave under way.
 //! * [`properties`], `liveness`: what must hold, and that everything settles.
-//! * [`omission`]: the guards that can be taken out.
+//! * [`mutation`]: the guards that can be taken out.
 //!
 //! Invariants of the model itself: every step raises [`State::progress`], so no run goes on for ever; a
 //! handler never looks at another group's state, except through a message that could have carried it.
@@ -36,8 +36,8 @@ mod liveness;
 mod memory;
 pub mod migration;
 pub mod moves;
+pub mod mutation;
 pub mod network;
-pub mod omission;
 pub mod promise;
 pub mod properties;
 pub mod schedule;
@@ -46,6 +46,6 @@ pub mod state;
 mod writes;
 
 pub use moves::Moves;
-pub use omission::Omission;
+pub use mutation::Mutation;
 pub use schedule::Schedule;
 pub use state::State;

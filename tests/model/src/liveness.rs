@@ -3,8 +3,8 @@
 use stateright::Model;
 
 use super::moves::Moves;
+use super::mutation::Mutation;
 use super::network::Step;
-use super::omission::Omission;
 use super::schedule::Gid;
 use super::shard::{Cursor, Phase, Shard, bit};
 use super::state::State;
@@ -55,7 +55,7 @@ impl Moves {
             Step::Delete(shard, num) | Step::Acknowledge(shard, num) => {
                 let debtor = state.shard(self.owner(*shard, *num), *shard);
                 debtor.debts & bit(*num) != 0
-                    && (debtor.at == *num || !self.omits(Omission::DebtEndsWithConfig))
+                    && (debtor.at == *num || !self.has_mutation(Mutation::DebtEndsWithConfig))
             }
             Step::InsertPast(..) | Step::Tick(..) | Step::Expire(..) | Step::Die => false,
         }

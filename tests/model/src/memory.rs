@@ -1,7 +1,7 @@
 //! What stays in the world after a step: messages under way, lagging replicas, and what clients were told.
 
 use super::moves::Moves;
-use super::omission::Omission;
+use super::mutation::Mutation;
 use super::schedule::Gid;
 use super::shard::{Cursor, bit};
 use super::state::State;
@@ -21,7 +21,7 @@ impl Moves {
     fn remember_serving(&self, next: &mut State, gid: Gid, number: usize) {
         let shard = next.shard(gid, number);
         if shard.serves() {
-            let old_num = shard.is_source() && !self.omits(Omission::AnswerNewNum);
+            let old_num = shard.is_source() && !self.has_mutation(Mutation::AnswerNewNum);
             let num = if old_num { shard.at - 1 } else { shard.at };
             next.promises[number].serve(gid, num);
         }
@@ -32,7 +32,7 @@ impl Moves {
         if old.is_source() && old != new && !next.past[number].contains(&(gid, old)) {
             next.past[number].push((gid, old));
         }
-        if !self.omission.is_some_and(Omission::revives_old_messages) {
+        if !self.mutation.is_some_and(Mutation::revives_old_messages) {
             let groups = &next.groups;
             let is_over = |num: u8| {
                 let to = &groups[usize::from(self.schedule.owner(number, num))].shards[number];
@@ -45,10 +45,10 @@ impl Moves {
     fn remember_requests(&self, next: &mut State, gid: Gid, number: usize) {
         let Some(request) = self.request(next, gid, number) else { return };
         let (_, _, _, num, cursor) = request;
-        if matches!(cursor, Cursor::Delta(_)) || self.omits(Omission::SealInBase) {
+        if matches!(cursor, Cursor::Delta(_)) || self.has_mutation(Mutation::SealInBase) {
             next.seals[number] |= bit(num);
         }
-        if self.omission.is_some_and(Omission::revives_old_messages) {
+        if self.mutation.is_some_and(Mutation::revives_old_messages) {
             next.requests.insert(request);
         }
     }

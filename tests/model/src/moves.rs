@@ -1,6 +1,6 @@
 //! The model's rules, and how a group follows the configs.
 
-use super::omission::Omission;
+use super::mutation::Mutation;
 use super::schedule::{Gid, NOBODY, Schedule};
 use super::shard::{Cursor, Phase, Shard};
 use super::state::State;
@@ -11,12 +11,12 @@ pub struct Moves {
     /// The bounds.
     pub schedule: Schedule,
     /// The guard taken out.
-    pub omission: Option<Omission>,
+    pub mutation: Option<Mutation>,
 }
 
 impl Moves {
-    pub(super) fn omits(&self, omission: Omission) -> bool {
-        self.omission == Some(omission)
+    pub(super) fn has_mutation(&self, mutation: Mutation) -> bool {
+        self.mutation == Some(mutation)
     }
 
     pub(super) fn owner(&self, shard: usize, num: u8) -> Gid {
@@ -26,7 +26,7 @@ impl Moves {
     /// AdoptConfig(m): every number in order, none skipped.
     pub(super) fn adopt(&self, state: &State, gid: Gid, num: u8) -> Option<State> {
         let cfg = state.groups[usize::from(gid)].cfg;
-        if num <= cfg || num != cfg + 1 && !self.omits(Omission::SkipConfigs) {
+        if num <= cfg || num != cfg + 1 && !self.has_mutation(Mutation::SkipConfigs) {
             return None;
         }
         let mut next = state.clone();
@@ -44,16 +44,16 @@ impl Moves {
         while shard.at < cfg {
             let settled = match shard.phase {
                 Phase::Absent => true,
-                Phase::Serving => shard.debts == 0 || !self.omits(Omission::HandOnWaits),
+                Phase::Serving => shard.debts == 0 || !self.has_mutation(Mutation::HandOnWaits),
                 Phase::Pulling { .. } | Phase::BePulling { .. } => false,
             };
             if !settled {
                 return;
             }
-            let next = if self.omits(Omission::SkipConfigs) { cfg } else { shard.at + 1 };
+            let next = if self.has_mutation(Mutation::SkipConfigs) { cfg } else { shard.at + 1 };
             let (before, after) = (self.owner(number, shard.at), self.owner(number, next));
             shard.at = next;
-            let gives = shard.phase == Phase::Serving || self.omits(Omission::DroppedIsGivenAway);
+            let gives = shard.phase == Phase::Serving || self.has_mutation(Mutation::DroppedIsGivenAway);
             if before != after && before == gid && gives {
                 shard.phase = Phase::BePulling { sealed: false };
             } else if before != after && after == gid {

@@ -4,7 +4,7 @@ use stateright::{Model, Property};
 
 use super::data::{LATER, NOW};
 use super::moves::Moves;
-use super::omission::Omission;
+use super::mutation::Mutation;
 use super::properties;
 use super::schedule::{Death, Gid};
 use super::shard::{Phase, Shard, bit};
@@ -85,7 +85,7 @@ impl Model for Moves {
             Step::Die => Some(State { dead: true, ..last.clone() }),
         }?;
         self.remember(last, &mut next);
-        if self.omission.is_none() {
+        if self.mutation.is_none() {
             assert!(next.progress() > last.progress(), "a cycle: {step:?} leads back\n{last:#?}\n{next:#?}");
         }
         Some(next)
@@ -169,7 +169,7 @@ impl Moves {
 
     /// Without repeatability the one answer to a seal is the one that got lost.
     fn refuses_repeated_seal(&self, source: &Shard) -> bool {
-        self.omits(Omission::SealOnce) && source.phase == (Phase::BePulling { sealed: true })
+        self.has_mutation(Mutation::SealOnce) && source.phase == (Phase::BePulling { sealed: true })
     }
 
     /// The GetShardsData requests whose answers can still have an effect.

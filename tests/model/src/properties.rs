@@ -1,4 +1,4 @@
-//! What must hold, by name. A name is what a test of a planted omission expects to see broken.
+//! What must hold, by name. A name is what a test of a mutation expects to see broken.
 
 use stateright::Property;
 

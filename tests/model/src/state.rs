@@ -29,7 +29,7 @@ pub struct State {
     pub past: Vec<Vec<(Gid, Shard)>>,
     /// For each shard the configs (as bits) at which a Seal was sent; it may arrive at any later time.
     pub seals: Vec<u8>,
-    /// Requests sent, where an omission makes old ones matter.
+    /// Requests sent, where a mutation makes old ones matter.
     pub requests: BTreeSet<Request>,
     /// How many answers each client has heard.
     pub heard: [u8; CLIENTS],

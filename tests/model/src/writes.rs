@@ -4,7 +4,7 @@
 
 use super::data::{Data, KEYS, LATER};
 use super::moves::Moves;
-use super::omission::Omission;
+use super::mutation::Mutation;
 use super::promise::token;
 use super::schedule::Gid;
 use super::shard::{Shard, bit};
@@ -38,8 +38,8 @@ impl Moves {
         let reached_delta = copy_reached_delta(state, op.shard, state.shard(gid, op.shard).at);
         let shard = state.shard_mut(gid, op.shard);
         let changes = shard.data.changes(op);
-        let unrecorded = !changes && self.omits(Omission::FailureUnrecorded);
-        let too_early = self.omits(Omission::LateChangeRows) && !reached_delta;
+        let unrecorded = !changes && self.has_mutation(Mutation::FailureUnrecorded);
+        let too_early = self.has_mutation(Mutation::LateChangeRows) && !reached_delta;
         shard.data.counter += u8::from(changes);
         shard.data.lanes[client] = seq;
         shard.data.write(op, token(client, seq));
@@ -55,13 +55,13 @@ impl Moves {
     }
 
     fn takes_writes(&self, shard: &Shard) -> bool {
-        shard.serves() || shard.is_source() && self.omits(Omission::SealedWrites)
+        shard.serves() || shard.is_source() && self.has_mutation(Mutation::SealedWrites)
     }
 
     fn record_change(&self, shard: &mut Shard, item: usize) {
         shard.changed += 1;
-        let by_counter = self.omission.is_some_and(Omission::numbers_by_counter);
-        if shard.changes[item] == 0 || !self.omits(Omission::FirstChangeRow) {
+        let by_counter = self.mutation.is_some_and(Mutation::numbers_by_counter);
+        if shard.changes[item] == 0 || !self.has_mutation(Mutation::FirstChangeRow) {
             shard.changes[item] = if by_counter { shard.data.counter } else { shard.changed };
         }
     }
@@ -79,7 +79,8 @@ impl Moves {
     /// The sequence number in a client's session row; 0 if there is none, or it is gone.
     pub(super) fn live_lane(&self, data: &Data, client: usize, floor: u8) -> u8 {
         let seq = data.lanes[client];
-        let is_live = |seq| self.issued_at(client, seq) > floor || self.omits(Omission::GoneRowsObeyed);
+        let is_live =
+            |seq| self.issued_at(client, seq) > floor || self.has_mutation(Mutation::GoneRowsObeyed);
         if seq != 0 && is_live(seq) { seq } else { 0 }
     }
 

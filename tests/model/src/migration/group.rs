@@ -1,7 +1,7 @@
 //! A group as a migration sees it: it counts writes, and can be read-only.
 
 use super::Migration;
-use super::omission::Omission;
+use super::mutation::Mutation;
 
 /// One group's log, applied.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
@@ -44,14 +44,14 @@ impl Migration {
     /// A client's write enters at some node. What that node knows of a freeze may be old.
     pub(super) fn enter_write(&self, group: &Group) -> Option<Group> {
         let sent = group.counter + group.entered + group.refused;
-        let stopped = group.is_frozen() && self.omits(Omission::FreezeAtTheEdge);
+        let stopped = group.is_frozen() && self.has_mutation(Mutation::FreezeAtTheEdge);
         (sent < self.writes && !stopped).then(|| Group { entered: group.entered + 1, ..*group })
     }
 
     /// A write is applied: the freeze is checked here, where every replica sees the same.
     pub(super) fn apply_write(&self, group: &Group) -> Option<Group> {
         let entered = group.entered.checked_sub(1)?;
-        if group.is_frozen() && !self.omits(Omission::FreezeAtTheEdge) {
+        if group.is_frozen() && !self.has_mutation(Mutation::FreezeAtTheEdge) {
             return Some(Group { entered, refused: group.refused + 1, ..*group });
         }
         Some(Group { entered, counter: group.counter + 1, ..*group })
@@ -59,13 +59,13 @@ impl Migration {
 
     /// Freeze: refused once it was thawed.
     pub(super) fn freeze(&self, group: &Group, freeze: u64) -> Option<Group> {
-        let over = freeze <= group.mark && !self.omits(Omission::FreezeWithoutMark);
+        let over = freeze <= group.mark && !self.has_mutation(Mutation::FreezeWithoutMark);
         (!group.holds(freeze) && !over).then(|| Group { held: group.held | bit(freeze), ..*group })
     }
 
     /// Thaw, of the job or because the freeze lapsed. It leaves its mark also where nothing was frozen yet.
     pub(super) fn thaw(&self, group: &Group, freeze: u64) -> Option<Group> {
-        let ended = if self.omits(Omission::ThawEndsAll) { u8::MAX } else { bit(freeze) };
+        let ended = if self.has_mutation(Mutation::ThawEndsAll) { u8::MAX } else { bit(freeze) };
         let next = Group { held: group.held & !ended, mark: group.mark.max(freeze), ..*group };
         (next != *group).then_some(next)
     }

@@ -20,13 +20,13 @@
 //! The record is no model: every command goes through `flotilla_cloud_migration::apply`, and what an owner does next is what
 //! `flotilla_cloud_migration::work` says. Modelled are the groups, the nodes' pins, the network and the store.
 //!
-//! * [`desk`]: the book that the real machine writes to.
+//! * [`job_store`]: the in-memory store that the real machine writes to.
 //! * [`order`]: the commands, and how they are judged, whole or with a guard taken out.
 //! * [`group`]: a group's writes, freezes and thaws.
 //! * [`senders`]: what the owner and the nodes send in a given world.
 //! * [`world`]: everything at one moment; [`network`]: which steps are possible; all that was ever sent may arrive late,
 //!   twice, or never.
-//! * [`properties`], [`omission`]: what must hold, and the guards that can be taken out.
+//! * [`properties`], [`mutation`]: what must hold, and the guards that can be taken out.
 //!
 //! Invariant of the model itself: every step raises [`World::progress`], so no run goes on for ever.
 //!
@@ -34,17 +34,17 @@
 //!
 //! Absent: restores, files smaller than a group, parts and ETags, paused moves, records that are forgotten, seconds.
 
-pub mod desk;
 pub mod group;
+pub mod job_store;
+pub mod mutation;
 pub mod network;
-pub mod omission;
 pub mod order;
 pub mod properties;
 pub mod senders;
 pub mod world;
 
+pub use mutation::Mutation;
 pub use network::Step;
-pub use omission::Omission;
 pub use world::World;
 
 use flotilla_cloud_migration::FreezeUntil;
@@ -72,11 +72,11 @@ pub struct Migration {
     /// When the freeze ends.
     pub until: FreezeUntil,
     /// The guards taken out.
-    pub omissions: Vec<Omission>,
+    pub mutations: Vec<Mutation>,
 }
 
 impl Migration {
-    pub(super) fn omits(&self, omission: Omission) -> bool {
-        self.omissions.contains(&omission)
+    pub(super) fn has_mutation(&self, mutation: Mutation) -> bool {
+        self.mutations.contains(&mutation)
     }
 }

@@ -4,7 +4,7 @@ use flotilla_cloud_migration::Record;
 use stateright::{Model, Property};
 
 use super::group::bit;
-use super::omission::Omission;
+use super::mutation::Mutation;
 use super::order::{Order, What, can_still_act};
 use super::properties;
 use super::world::{Message, Pin, World};
@@ -47,13 +47,13 @@ impl Model for Migration {
         for group in 0..GROUPS {
             steps.extend([Step::EnterWrite(group), Step::ApplyWrite(group)]);
             if self.lapses {
-                steps.extend((1..=world.desk.freezes).map(|freeze| Step::Lapse(group, freeze)));
+                steps.extend((1..=world.job_store.freezes).map(|freeze| Step::Lapse(group, freeze)));
             }
         }
-        if world.desk.migrations < self.jobs {
+        if world.job_store.migrations < self.jobs {
             steps.push(Step::Start);
         }
-        for (id, record) in &world.desk.records {
+        for (id, record) in &world.job_store.records {
             self.of_job(*id, record, world, steps);
         }
         steps.extend(world.sent.iter().copied().map(Step::Deliver));
@@ -64,17 +64,18 @@ impl Model for Migration {
         next.note(last);
         let offers = self.offers(&next);
         next.sent.extend(offers);
-        if self.omissions.is_empty() {
-            let World { desk, groups, manifests, tidied, .. } = &next;
+        if self.mutations.is_empty() {
+            let World { job_store, groups, manifests, tidied, .. } = &next;
             let acts = |message: &Message| match *message {
-                Message::Order(order) => {
-                    desk.records.get(&order.job).is_some_and(|record| can_still_act(record, desk, order))
-                }
+                Message::Order(order) => job_store
+                    .records
+                    .get(&order.job)
+                    .is_some_and(|record| can_still_act(record, job_store, order)),
                 Message::Freeze(group, freeze) => groups[group].mark < freeze,
                 Message::Thaw(group, freeze) => groups[group].mark < freeze || groups[group].holds(freeze),
                 Message::Manifest(job, _) => {
                     !manifests.contains_key(&job)
-                        && desk.records.get(&job).is_some_and(|record| !record.state().is_terminal())
+                        && job_store.records.get(&job).is_some_and(|record| !record.state().is_terminal())
                 }
                 Message::Tidy(job) => !tidied.contains(&job),
             };
@@ -91,7 +92,8 @@ impl Model for Migration {
 
 impl Migration {
     fn of_job(&self, id: u64, record: &Record, world: &World, steps: &mut Vec<Step>) {
-        if self.cancels && (!record.state().is_terminal() || self.omits(Omission::TerminalOverwritten)) {
+        if self.cancels && (!record.state().is_terminal() || self.has_mutation(Mutation::TerminalOverwritten))
+        {
             steps.push(Step::Cancel(id));
         }
         steps.extend([Step::Claim(id), Step::Crash(id)]);
@@ -114,16 +116,18 @@ impl Migration {
         let order = |job, what| Order { job, epoch: 0, what };
         let mut next = last.clone();
         match *step {
-            Step::Start => next.desk = self.judge(&last.desk, order(0, What::Create))?.into(),
-            Step::Cancel(job) => next.desk = self.judge(&last.desk, order(job, What::Cancel))?.into(),
+            Step::Start => next.job_store = self.judge(&last.job_store, order(0, What::Create))?.into(),
+            Step::Cancel(job) => {
+                next.job_store = self.judge(&last.job_store, order(job, What::Cancel))?.into()
+            }
             Step::Claim(job) => {
-                (last.desk.records.get(&job)?.epoch() < self.epochs).then_some(())?;
-                next.desk = self.judge(&last.desk, order(job, What::Claim))?.into();
+                (last.job_store.records.get(&job)?.epoch() < self.epochs).then_some(())?;
+                next.job_store = self.judge(&last.job_store, order(job, What::Claim))?.into();
                 next.crashed.remove(&job);
             }
             Step::Crash(job) => {
                 // The last owner of the bounds lives on, so that somebody finishes.
-                let epoch = last.desk.records.get(&job)?.epoch();
+                let epoch = last.job_store.records.get(&job)?.epoch();
                 ((1..self.epochs).contains(&epoch) && next.crashed.insert(job)).then_some(())?;
             }
             Step::EnterWrite(group) => next.groups[group] = self.enter_write(&last.groups[group])?,
@@ -133,7 +137,7 @@ impl Migration {
                 return self.thawed(last, group, freeze);
             }
             Step::TakePin(job, group, node) => {
-                let record = last.desk.records.get(&job)?;
+                let record = last.job_store.records.get(&job)?;
                 self.may_pin(last, record, group, node).then_some(())?;
                 next.take_pin(record, group, node);
             }
@@ -147,8 +151,8 @@ impl Migration {
 
     fn deliver(&self, last: &World, message: Message) -> Option<World> {
         if let Message::Order(order) = message {
-            let epoch = last.desk.records.get(&order.job)?.epoch();
-            let mut next = World { desk: self.judge(&last.desk, order)?.into(), ..last.clone() };
+            let epoch = last.job_store.records.get(&order.job)?.epoch();
+            let mut next = World { job_store: self.judge(&last.job_store, order)?.into(), ..last.clone() };
             next.witness.stale_write |= order.what.is_owners() && order.epoch != epoch;
             return Some(next);
         }
@@ -161,12 +165,12 @@ impl Migration {
             Message::Thaw(group, freeze) => return self.thawed(last, group, freeze),
             Message::Tidy(job) => {
                 next.tidied.insert(job).then_some(())?;
-                if !self.omits(Omission::ManifestStays) {
+                if !self.has_mutation(Mutation::ManifestStays) {
                     next.manifests.remove(&job);
                 }
             }
             Message::Manifest(job, counters) => {
-                (!last.desk.records.get(&job)?.state().is_terminal()).then_some(())?;
+                (!last.job_store.records.get(&job)?.state().is_terminal()).then_some(())?;
                 next.manifests.insert(job, counters).is_none().then_some(())?;
             }
         }

@@ -8,8 +8,8 @@ use flotilla_cloud_migration::command::{
 use flotilla_cloud_migration::{Ack, Dumped, Failure, Options, Record, State, Target, Undo};
 
 use super::Migration;
-use super::desk::{Desk, gid};
-use super::omission::Omission;
+use super::job_store::{MemJobStore, gid};
+use super::mutation::Mutation;
 
 /// A command to a record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -72,8 +72,8 @@ impl What {
 }
 
 impl Order {
-    fn command(self, desk: &Desk, model: &Migration) -> Command {
-        let freeze = desk.records.get(&self.job).and_then(|record| record.freeze).unwrap_or_default().id;
+    fn command(self, job_store: &MemJobStore, model: &Migration) -> Command {
+        let freeze = job_store.records.get(&self.job).and_then(|record| record.freeze).unwrap_or_default().id;
         let kind = match self.what {
             What::Create => Kind::Create(wish(model)),
             What::Cancel => Kind::Cancel(Empty {}),
@@ -133,7 +133,7 @@ fn undone(undo: Undo, of: u64) -> Kind {
 
 impl Migration {
     /// What a command changes; none: nothing, or it is refused.
-    pub(super) fn judge(&self, last: &Desk, order: Order) -> Option<Desk> {
+    pub(super) fn judge(&self, last: &MemJobStore, order: Order) -> Option<MemJobStore> {
         let (mut next, mut order) = (last.clone(), order);
         if !self.take_guards_out(&mut next, &mut order) {
             return None;
@@ -141,7 +141,7 @@ impl Migration {
         let command = order.command(&next, self);
         if flotilla_cloud_migration::apply(&mut next, &command, 1).is_err() {
             assert!(
-                !self.omissions.is_empty() || next == *last,
+                !self.mutations.is_empty() || next == *last,
                 "what is refused changes nothing: {order:?}"
             );
             return None;
@@ -152,47 +152,47 @@ impl Migration {
     }
 
     /// Shows the machine something that the guard taken out lets pass. False: it is not even asked.
-    fn take_guards_out(&self, desk: &mut Desk, order: &mut Order) -> bool {
-        if order.what == What::Create && self.omits(Omission::TwoAtOnce) {
-            desk.records.clear();
+    fn take_guards_out(&self, job_store: &mut MemJobStore, order: &mut Order) -> bool {
+        if order.what == What::Create && self.has_mutation(Mutation::TwoAtOnce) {
+            job_store.records.clear();
         }
-        let Some(record) = desk.records.get_mut(&order.job) else { return true };
+        let Some(record) = job_store.records.get_mut(&order.job) else { return true };
         if record.state().is_terminal() && order.what == What::Claim {
-            return !self.omits(Omission::TerminalIsNotClaimed);
+            return !self.has_mutation(Mutation::TerminalIsNotClaimed);
         }
         let ends = matches!(order.what, What::Cancel | What::Fail | What::Advance(State::Done));
-        if ends && record.state().is_terminal() && self.omits(Omission::TerminalOverwritten) {
+        if ends && record.state().is_terminal() && self.has_mutation(Mutation::TerminalOverwritten) {
             record.set_state(State::Upload);
         }
-        if let (What::Advance(to), true) = (order.what, self.omits(Omission::StateNotCompared)) {
+        if let (What::Advance(to), true) = (order.what, self.has_mutation(Mutation::StateNotCompared)) {
             record.set_state(State::try_from(to as i32 - 1).unwrap_or(State::Init));
         }
-        if order.what == What::Advance(State::Dump) && self.omits(Omission::BarrierNotAwaited) {
+        if order.what == What::Advance(State::Dump) && self.has_mutation(Mutation::BarrierNotAwaited) {
             for group in &mut record.groups {
                 group.ack.get_or_insert(Ack::default());
             }
         }
-        if matches!(order.what, What::Advance(_)) && self.omits(Omission::ProofNotAwaited) {
+        if matches!(order.what, What::Advance(_)) && self.has_mutation(Mutation::ProofNotAwaited) {
             record.groups.iter_mut().for_each(|group| group.proven = true);
         }
-        if order.what.is_owners() && self.omits(Omission::EpochNotCompared) {
+        if order.what.is_owners() && self.has_mutation(Mutation::EpochNotCompared) {
             order.epoch = record.epoch();
         }
         true
     }
 
     /// Takes away what a mistaken machine would not have written, or puts back what it would not have touched.
-    fn spoil(&self, last: &Desk, next: &mut Desk, order: Order) {
-        if order.what == What::Create && self.omits(Omission::TwoAtOnce) {
+    fn spoil(&self, last: &MemJobStore, next: &mut MemJobStore, order: Order) {
+        if order.what == What::Create && self.has_mutation(Mutation::TwoAtOnce) {
             next.records.extend(last.records.clone());
         }
-        let forgets = order.what == What::Fail && self.omits(Omission::ErrorForgetsThaw)
-            || order.what == What::Cancel && self.omits(Omission::CancelForgetsThaw);
+        let forgets = order.what == What::Fail && self.has_mutation(Mutation::ErrorForgetsThaw)
+            || order.what == What::Cancel && self.has_mutation(Mutation::CancelForgetsThaw);
         let Some(record) = next.records.get_mut(&order.job) else { return };
         if forgets {
             record.compensations.retain(|owed| owed.undo() != Undo::Thaw);
         }
-        if order.what == What::Advance(State::Dump) && self.omits(Omission::BarrierNotAwaited) {
+        if order.what == What::Advance(State::Dump) && self.has_mutation(Mutation::BarrierNotAwaited) {
             for group in &mut record.groups {
                 group.ack = group.ack.filter(|ack| ack.index > 0);
             }
@@ -202,10 +202,10 @@ impl Migration {
 
 /// Whether a command may have an effect now or later. (What can have none is refused for ever, and forgetting it changes
 /// nothing.)
-pub(super) fn can_still_act(record: &Record, desk: &Desk, order: Order) -> bool {
+pub(super) fn can_still_act(record: &Record, job_store: &MemJobStore, order: Order) -> bool {
     let group = |group: usize| record.group(gid(group)).cloned().unwrap_or_default();
     let assigned = |at: usize| u64::from(group(at).assignment) <= order.epoch;
-    let file = |index: u32| desk.files.get(&(order.job, index));
+    let file = |index: u32| job_store.files.get(&(order.job, index));
     match order.what {
         What::Thawed(group) => record.owes(Undo::Thaw, gid(group)),
         What::Tidied => record.owes(Undo::Store, 0),

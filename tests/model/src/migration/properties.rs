@@ -1,4 +1,4 @@
-//! What must hold, by name. A name is what a test of a planted omission expects to see broken.
+//! What must hold, by name. A name is what a test of a mutation expects to see broken.
 
 use flotilla_cloud_migration::{Record, State};
 use stateright::Property;
@@ -65,7 +65,7 @@ fn of_records() -> Vec<Property<Migration>> {
         Property::always(FORWARD, |_, w: &World| !w.witness.backward),
         Property::always(ONE_OWNER, |_, w: &World| !w.witness.stale_write),
         Property::always(ONE_AT_A_TIME, |_, w: &World| {
-            w.desk.records.values().filter(|record| !record.state().is_terminal()).count() <= 1
+            w.job_store.records.values().filter(|record| !record.state().is_terminal()).count() <= 1
         }),
         Property::always(ENDS, |model: &Migration, w: &World| {
             every(w, |record| !record.is_owed()) || model.can_go_on(w)
@@ -92,9 +92,9 @@ fn of_groups() -> Vec<Property<Migration>> {
 }
 
 fn every(world: &World, holds: impl Fn(&Record) -> bool) -> bool {
-    world.desk.records.values().all(holds)
+    world.job_store.records.values().all(holds)
 }
 
 fn any(world: &World, holds: impl Fn(&Record) -> bool) -> bool {
-    world.desk.records.values().any(holds)
+    world.job_store.records.values().any(holds)
 }

@@ -5,9 +5,9 @@ use flotilla_cloud_migration::work::{self, Task};
 use flotilla_cloud_migration::{FreezeUntil, Group as Carried, Record, State, Undo};
 
 use super::Migration;
-use super::desk::{gid, group_of};
 use super::group::Group;
-use super::omission::Omission;
+use super::job_store::{gid, group_of};
+use super::mutation::Mutation;
 use super::order::{Order, What};
 use super::world::{Message, World};
 
@@ -16,7 +16,7 @@ impl Migration {
     /// arrive yet is one that is late.)
     pub(super) fn offers(&self, world: &World) -> Vec<Message> {
         let mut messages = Vec::new();
-        for record in world.desk.records.values() {
+        for record in world.job_store.records.values() {
             if record.epoch() > 0 && !world.crashed.contains(&record.id) {
                 self.of_owner(world, record, &mut messages);
             }
@@ -75,10 +75,10 @@ impl Migration {
         let totals = record.totals();
         let planned = record.groups.iter().all(|group| group.planned_all);
         match record.state() {
-            State::Setup if record.freeze.is_some() && self.omits(Omission::BarrierNotAwaited) => {
+            State::Setup if record.freeze.is_some() && self.has_mutation(Mutation::BarrierNotAwaited) => {
                 tasks.push(Task::Advance(State::Dump));
             }
-            State::Dump if planned && self.omits(Omission::ProofNotAwaited) => {
+            State::Dump if planned && self.has_mutation(Mutation::ProofNotAwaited) => {
                 tasks.retain(|task| !matches!(task, Task::Prove(_)));
                 tasks.extend((totals.files_dumped == totals.files).then_some(Task::Advance(State::Upload)));
             }
@@ -88,7 +88,7 @@ impl Migration {
     }
 
     fn finish(&self, world: &World, record: &Record, messages: &mut Vec<Message>) {
-        let files = [world.desk.dumped(record.id, 0), world.desk.dumped(record.id, 1)];
+        let files = [world.job_store.dumped(record.id, 0), world.job_store.dumped(record.id, 1)];
         if let [Some(first), Some(second)] = files {
             messages.push(Message::Manifest(record.id, [first, second]));
         }
@@ -102,7 +102,7 @@ impl Migration {
         let freeze = freeze_of(record);
         messages.push(Message::Thaw(at, freeze));
         let answered = world.groups[at].mark >= freeze && !world.groups[at].holds(freeze);
-        if answered || self.omits(Omission::ThawTickedOffEarly) {
+        if answered || self.has_mutation(Mutation::ThawTickedOffEarly) {
             messages.push(Message::Order(Order { job: record.id, epoch: 0, what: What::Thawed(at) }));
         }
     }
@@ -132,8 +132,8 @@ impl Migration {
         };
         messages.extend((self.until == FreezeUntil::Pinned).then(|| order(What::Pinned(at))));
         messages.push(order(What::Planned(at)));
-        let Some(file) = world.desk.file_of(record.id, at) else { return };
-        let counter = if self.omits(Omission::DumpsLate) { world.groups[at].counter } else { pinned };
+        let Some(file) = world.job_store.file_of(record.id, at) else { return };
+        let counter = if self.has_mutation(Mutation::DumpsLate) { world.groups[at].counter } else { pinned };
         messages.push(order(What::Dumped(file.index, counter)));
         if record.state() == State::Upload {
             messages.push(order(What::Sent(file.index)));
@@ -144,7 +144,8 @@ impl Migration {
     pub(super) fn may_pin(&self, world: &World, record: &Record, at: usize, node: u64) -> bool {
         let group = record.group(gid(at)).cloned().unwrap_or_default();
         let wanted = group.node == node || (self.until == FreezeUntil::Pinned && group.ack.is_some());
-        let unbroken = is_unbroken(record, &world.groups[at], at) || self.omits(Omission::PinUnchecked);
+        let unbroken =
+            is_unbroken(record, &world.groups[at], at) || self.has_mutation(Mutation::PinUnchecked);
         wanted && group.nodes.contains(&node) && unbroken && !record.state().is_terminal()
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use flotilla_cloud_migration::{Record, State};
 
-use super::desk::{Desk, gid};
 use super::group::{Group, bit};
+use super::job_store::{MemJobStore, gid};
 use super::order::Order;
 use super::senders::{freeze_of, is_unbroken};
 use super::{GROUPS, Migration};
@@ -61,7 +61,7 @@ pub struct Witness {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct World {
     /// The records and their files.
-    pub desk: Arc<Desk>,
+    pub job_store: Arc<MemJobStore>,
     /// The groups.
     pub groups: [Group; GROUPS],
     /// Pins, by migration, group and node.
@@ -88,7 +88,7 @@ impl World {
     pub fn first(model: &Migration) -> Self {
         let witness = Witness { cuts: cut([0; GROUPS]), ..Witness::default() };
         Self {
-            desk: Arc::new(Desk { readers: model.readers, ..Desk::default() }),
+            job_store: Arc::new(MemJobStore { readers: model.readers, ..MemJobStore::default() }),
             groups: [Group::default(); GROUPS],
             pins: BTreeMap::new(),
             crashed: BTreeSet::new(),
@@ -131,8 +131,8 @@ impl World {
         for (new, old) in self.groups.iter().zip(&last.groups) {
             self.witness.frozen_write |= old.is_frozen() && new.counter > old.counter;
         }
-        for (id, record) in &self.desk.records {
-            let before = last.desk.records.get(id);
+        for (id, record) in &self.job_store.records {
+            let before = last.job_store.records.get(id);
             self.witness.backward |= before
                 .is_some_and(|before| record.state() < before.state() || record.progress < before.progress);
             if record.state().is_terminal() {
@@ -143,10 +143,11 @@ impl World {
 
     /// What every step raises: the state graph has no cycle.
     pub fn progress(&self) -> u64 {
-        let records: u64 = self.desk.records.values().map(|record| of_record(record, &self.desk)).sum();
+        let records: u64 =
+            self.job_store.records.values().map(|record| of_record(record, &self.job_store)).sum();
         let pins: u64 =
             self.pins.values().map(|pin| 2 * u64::from(pin.lost) + u64::from(pin.counter.is_some())).sum();
-        let groups: u64 = self.groups.iter().map(|group| of_group(group, self.desk.freezes)).sum();
+        let groups: u64 = self.groups.iter().map(|group| of_group(group, self.job_store.freezes)).sum();
         let died = self.crashed.len() as u64;
         records
             + pins
@@ -154,12 +155,12 @@ impl World {
             + died
             + self.manifests.len() as u64
             + 2 * self.tidied.len() as u64
-            + self.desk.migrations
+            + self.job_store.migrations
     }
 }
 
 // Steps that bring something back (a lease, compensations) raise something that weighs more.
-fn of_record(record: &Record, desk: &Desk) -> u64 {
+fn of_record(record: &Record, job_store: &MemJobStore) -> u64 {
     let yes = |set: bool| u64::from(set);
     let group = |at: usize| {
         let group = record.group(gid(at)).cloned().unwrap_or_default();
@@ -177,7 +178,7 @@ fn of_record(record: &Record, desk: &Desk) -> u64 {
         + yes(released) * 20
         + freeze
         + (0..GROUPS).map(group).sum::<u64>()
-        + desk.files.len() as u64
+        + job_store.files.len() as u64
         - record.compensations.len() as u64
 }
 

@@ -1,9 +1,9 @@
-//! The record of a cloud migration: worlds that must hold, and omissions that must be caught by the property named.
+//! The record of a cloud migration: worlds that must hold, and mutations that must be caught by the property named.
 
 use std::collections::BTreeSet;
 
 use flotilla_cloud_migration::FreezeUntil;
-use flotilla_model::migration::{Migration, Omission};
+use flotilla_model::migration::{Migration, Mutation};
 use stateright::{Checker, HasDiscoveries, Model};
 
 /// Explores everything within the bounds: no property is broken, and the fewest states expected were seen.
@@ -15,21 +15,21 @@ fn holds(model: Migration, states_min: usize) {
 }
 
 /// Explores with guards taken out until the property named is seen broken.
-fn catches(omissions: &[Omission], property: &'static str, model: Migration) {
+fn catches(mutations: &[Mutation], property: &'static str, model: Migration) {
     let broken = HasDiscoveries::AnyOf(BTreeSet::from([property]));
-    let model = Migration { omissions: omissions.to_vec(), ..model };
+    let model = Migration { mutations: mutations.to_vec(), ..model };
     // Depth first: some breaches need a migration that goes all the way.
     let checker = model.checker().finish_when(broken).spawn_dfs().join();
     let path =
-        checker.discovery(property).unwrap_or_else(|| panic!("{omissions:?} did not break \"{property}\""));
-    println!("{omissions:?} breaks \"{property}\" ({} states)", checker.unique_state_count());
+        checker.discovery(property).unwrap_or_else(|| panic!("{mutations:?} did not break \"{property}\""));
+    println!("{mutations:?} breaks \"{property}\" ({} states)", checker.unique_state_count());
     path.into_actions().iter().for_each(|step| println!("  {step:?}"));
 }
 
 /// Explores with a guard taken out behind which there is another one: nothing breaks.
-fn second_lock(omission: Omission, model: Migration) {
-    let checker = Migration { omissions: vec![omission], ..model }.checker().threads(2).spawn_bfs().join();
-    println!("{omission:?}: {} states", checker.unique_state_count());
+fn redundant_guard(mutation: Mutation, model: Migration) {
+    let checker = Migration { mutations: vec![mutation], ..model }.checker().threads(2).spawn_bfs().join();
+    println!("{mutation:?}: {} states", checker.unique_state_count());
     checker.assert_properties();
 }
 
@@ -44,7 +44,7 @@ fn undisturbed() -> Migration {
         lapses: false,
         readers: 1,
         until: FreezeUntil::Dumped,
-        omissions: Vec::new(),
+        mutations: Vec::new(),
     }
 }
 
@@ -82,30 +82,30 @@ mod worlds {
     }
 }
 
-/// Larger bounds: seconds where the code is optimised.
-mod larger {
+/// Larger bounds of the same worlds.
+mod long {
     use super::*;
 
     #[test]
-    #[cfg_attr(debug_assertions, ignore = "larger bounds")]
+    #[ignore = "long: run by make test-long"]
     fn freezes_lapse_while_clients_write() {
         holds(Migration { writes: 1, lapses: true, ..undisturbed() }, 55_000);
     }
 
     #[test]
-    #[cfg_attr(debug_assertions, ignore = "larger bounds")]
+    #[ignore = "long: run by make test-long"]
     fn thawed_once_pinned_while_clients_write_and_freezes_lapse() {
         holds(Migration { writes: 1, until: FreezeUntil::Pinned, lapses: true, ..undisturbed() }, 110_000);
     }
 
     #[test]
-    #[cfg_attr(debug_assertions, ignore = "larger bounds")]
+    #[ignore = "long: run by make test-long"]
     fn everything_at_once() {
         holds(Migration { epochs: 2, cancels: true, lapses: true, ..undisturbed() }, 38_000);
     }
 }
 
-mod omissions {
+mod mutations {
     use flotilla_model::migration::properties::*;
 
     use super::*;
@@ -128,95 +128,95 @@ mod omissions {
 
     #[test]
     fn a_terminal_state_is_overwritten() {
-        catches(&[Omission::TerminalOverwritten], TERMINAL_STAYS, Migration { fails: true, ..cancelled() });
+        catches(&[Mutation::TerminalOverwritten], TERMINAL_STAYS, Migration { fails: true, ..cancelled() });
     }
 
     #[test]
     fn the_freeze_is_checked_at_the_edge_only() {
-        catches(&[Omission::FreezeAtTheEdge], READ_ONLY, busy());
+        catches(&[Mutation::FreezeAtTheEdge], READ_ONLY, busy());
     }
 
     #[test]
     fn a_step_does_not_compare_the_state() {
-        catches(&[Omission::StateNotCompared], FORWARD, undisturbed());
+        catches(&[Mutation::StateNotCompared], FORWARD, undisturbed());
     }
 
     #[test]
     fn a_late_freeze_sticks() {
-        catches(&[Omission::FreezeWithoutMark], NOBODY_LEFT_FROZEN, cancelled());
+        catches(&[Mutation::FreezeWithoutMark], NOBODY_LEFT_FROZEN, cancelled());
     }
 
     #[test]
     fn a_late_freeze_outlives_its_thaw() {
-        catches(&[Omission::FreezeWithoutMark], THAW_STAYS, cancelled());
+        catches(&[Mutation::FreezeWithoutMark], THAW_STAYS, cancelled());
     }
 
     #[test]
     fn a_thaw_ends_what_another_job_holds() {
-        catches(&[Omission::ThawEndsAll], OWN_THAW, Migration { jobs: 2, ..cancelled() });
+        catches(&[Mutation::ThawEndsAll], OWN_THAW, Migration { jobs: 2, ..cancelled() });
     }
 
     #[test]
     fn a_stale_owner_is_not_fenced() {
-        catches(&[Omission::EpochNotCompared], ONE_OWNER, replaced());
+        catches(&[Mutation::EpochNotCompared], ONE_OWNER, replaced());
     }
 
     #[test]
     fn two_begin_at_once() {
-        catches(&[Omission::TwoAtOnce], ONE_AT_A_TIME, Migration { jobs: 2, ..undisturbed() });
+        catches(&[Mutation::TwoAtOnce], ONE_AT_A_TIME, Migration { jobs: 2, ..undisturbed() });
     }
 
     #[test]
     fn a_group_is_pinned_as_it_is() {
-        catches(&[Omission::PinUnchecked, Omission::ProofNotAwaited], FROZEN_UNTIL_PINNED, lapsing());
+        catches(&[Mutation::PinUnchecked, Mutation::ProofNotAwaited], FROZEN_UNTIL_PINNED, lapsing());
     }
 
     #[test]
     fn a_group_is_pinned_as_it_is_and_the_cut_is_torn() {
-        catches(&[Omission::PinUnchecked, Omission::ProofNotAwaited], ONE_CUT, lapsing());
+        catches(&[Mutation::PinUnchecked, Mutation::ProofNotAwaited], ONE_CUT, lapsing());
     }
 
     #[test]
     fn a_file_is_made_after_the_thaw() {
         let until = FreezeUntil::Pinned;
-        catches(&[Omission::DumpsLate], ONE_CUT, Migration { until, ..busy() });
+        catches(&[Mutation::DumpsLate], ONE_CUT, Migration { until, ..busy() });
     }
 
     #[test]
     fn the_dump_does_not_wait_for_the_barrier() {
-        let unchecked = [Omission::BarrierNotAwaited, Omission::PinUnchecked, Omission::ProofNotAwaited];
+        let unchecked = [Mutation::BarrierNotAwaited, Mutation::PinUnchecked, Mutation::ProofNotAwaited];
         catches(&unchecked, FROZEN_UNTIL_PINNED, undisturbed());
     }
 
     #[test]
     fn a_manifest_outlives_its_objects() {
-        catches(&[Omission::ManifestStays], WHOLE, cancelled());
+        catches(&[Mutation::ManifestStays], WHOLE, cancelled());
     }
 
     #[test]
     fn an_error_forgets_to_thaw() {
         let fails = Migration { fails: true, ..undisturbed() };
-        catches(&[Omission::ErrorForgetsThaw], NOBODY_LEFT_FROZEN, fails);
+        catches(&[Mutation::ErrorForgetsThaw], NOBODY_LEFT_FROZEN, fails);
     }
 
     #[test]
     fn a_cancellation_forgets_to_thaw() {
-        catches(&[Omission::CancelForgetsThaw], NOBODY_LEFT_FROZEN, cancelled());
+        catches(&[Mutation::CancelForgetsThaw], NOBODY_LEFT_FROZEN, cancelled());
     }
 
     #[test]
     fn a_thaw_is_ticked_off_when_it_is_sent() {
-        catches(&[Omission::ThawTickedOffEarly], NOBODY_LEFT_FROZEN, undisturbed());
+        catches(&[Mutation::ThawTickedOffEarly], NOBODY_LEFT_FROZEN, undisturbed());
     }
 
     #[test]
     fn a_dead_owners_compensations_are_nobodys() {
-        catches(&[Omission::TerminalIsNotClaimed], ENDS, replaced());
+        catches(&[Mutation::TerminalIsNotClaimed], ENDS, replaced());
     }
 }
 
 /// Guards behind which there is another one: without either alone nothing breaks, without both something does (above).
-mod second_locks {
+mod redundant_guards {
     use super::*;
 
     fn lapsing() -> Migration {
@@ -225,17 +225,17 @@ mod second_locks {
 
     #[test]
     fn what_is_pinned_is_checked_and_then_proven() {
-        second_lock(Omission::ProofNotAwaited, lapsing());
+        redundant_guard(Mutation::ProofNotAwaited, lapsing());
     }
 
     #[test]
-    #[cfg_attr(debug_assertions, ignore = "larger bounds")]
+    #[ignore = "long: run by make test-long"]
     fn what_is_pinned_is_checked_and_then_proven_while_clients_write() {
-        second_lock(Omission::ProofNotAwaited, Migration { writes: 1, ..lapsing() });
+        redundant_guard(Mutation::ProofNotAwaited, Migration { writes: 1, ..lapsing() });
     }
 
     #[test]
     fn the_barrier_stands_before_pins_that_are_checked() {
-        second_lock(Omission::BarrierNotAwaited, lapsing());
+        redundant_guard(Mutation::BarrierNotAwaited, lapsing());
     }
 }

@@ -1,7 +1,7 @@
-//! Guards that are second locks: without them nothing breaks within these bounds.
+//! Redundant guards: removing one of them violates no property within these bounds.
 
 use flotilla_model::schedule::{S, T, U};
-use flotilla_model::{Omission, Schedule};
+use flotilla_model::{Mutation, Schedule};
 
 use super::{holds_with, two_clients};
 
@@ -9,18 +9,18 @@ use super::{holds_with, two_clients};
 #[test]
 fn delete_does_not_ask_for_the_seal() {
     let schedule = two_clients(Schedule::chain(&[S, T, S, T]));
-    holds_with(Some(Omission::DeleteUnsealed), schedule, 71_000);
+    holds_with(Some(Mutation::DeleteUnsealed), schedule, 71_000);
 }
 
 /// Waiting costs availability when a group is dead, nothing else.
 #[test]
 fn handing_on_waits_and_nobody_dies() {
     let schedule = two_clients(Schedule::chain(&[S, T, U, T]));
-    holds_with(Some(Omission::HandOnWaits), schedule, 165_000);
+    holds_with(Some(Mutation::HandOnWaits), schedule, 165_000);
 }
 
 /// The cursor stands past whatever a chunk that was installed begins with, and counters only grow.
 #[test]
 fn insert_ignores_the_state() {
-    holds_with(Some(Omission::InsertState), two_clients(Schedule::chain(&[S, T, S])), 71_000);
+    holds_with(Some(Mutation::InsertState), two_clients(Schedule::chain(&[S, T, S])), 71_000);
 }

@@ -3,7 +3,7 @@
 
 /// A mistake that an implementation could make.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Omission {
+pub enum Mutation {
     /// An error, a cancellation or a step overwrites a terminal state.
     TerminalOverwritten,
     /// A write is checked against the freeze where it enters, not where it is applied.

@@ -1,4 +1,5 @@
-//! The book that the real machine writes to, and what of it is forgotten so that equal worlds are equal.
+//! The in-memory store that the real job state machine writes to. Fields that are only informational are
+//! cleared, so that equivalent states compare equal.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use super::GROUPS;
 
 /// The controller's rows of migrations.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub struct Desk {
+pub struct MemJobStore {
     /// Every migration, by id.
     pub records: BTreeMap<u64, Record>,
     /// Their files.
@@ -33,7 +34,7 @@ pub fn group_of(gid: u64) -> usize {
     usize::try_from(gid).unwrap_or(0) - 1
 }
 
-impl Desk {
+impl MemJobStore {
     /// The file of a group; none: it is not planned.
     pub fn file_of(&self, job: u64, group: usize) -> Option<&File> {
         let mut files = self.files.range((job, 0)..(job + 1, 0)).map(|(_, file)| file);
@@ -56,7 +57,7 @@ impl Desk {
     }
 }
 
-impl JobStore for Desk {
+impl JobStore for MemJobStore {
     fn records(&self) -> &BTreeMap<u64, Record> {
         &self.records
     }

@@ -1,8 +1,8 @@
-//! The guards that can be taken out, one at a time, to see that the model notices.
+//! Mutations of the move protocol. Each removes one guard, and a test checks that a property then fails.
 
 /// A mistake that an implementation could make.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Omission {
+pub enum Mutation {
     /// InsertShards does not compare the config number.
     InsertNum,
     /// InsertShards does not ask whether the shard is Pulling.
@@ -75,7 +75,7 @@ pub enum Omission {
     NoHandedTo,
 }
 
-impl Omission {
+impl Mutation {
     /// Whether a change row's number is the write counter after the write.
     pub fn numbers_by_counter(self) -> bool {
         matches!(self, Self::NumberedByCounter | Self::SplitCounter)
