@@ -1,5 +1,5 @@
 //! What the present state calls for, and what to record once it is done. Nothing is remembered from one look to the
-//! next: what a performer needs is in committed state, so any leader goes on where the last one stopped.
+//! next: what an executor needs is in committed state, so any leader goes on where the last one stopped.
 
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
 
@@ -103,10 +103,12 @@ impl ShardKv {
                 .collect();
         }
         let pulls = self.moving.iter().filter_map(|shard| self.pull(*shard));
-        let debts =
-            self.debts.iter().map(|(&(config, shard), &from)| Action::DeleteAtSource { shard, config, from });
+        let deletes = self
+            .pending_source_gcs
+            .iter()
+            .map(|(&(config, shard), &from)| Action::DeleteAtSource { shard, config, from });
         let expiring = self.expiring.iter().filter(|shard| self.state(**shard).serves());
-        let mut actions: Vec<Action> = pulls.chain(debts).collect();
+        let mut actions: Vec<Action> = pulls.chain(deletes).collect();
         actions.extend(expiring.map(|shard| Action::Expire { shard: *shard }));
         let settled = self.settled();
         if settled.get() > self.group.reported {

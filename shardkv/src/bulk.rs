@@ -12,7 +12,7 @@ use crate::api::command::Kind;
 use crate::api::restore::RestoreRows;
 use crate::api::{BulkRows, Chunk, Command, Expiring, Row, TransferPhase};
 use crate::kv::ShardKv;
-use crate::rows::{Home, Table};
+use crate::rows::{ShardPrefix, Table};
 use crate::state::Phase;
 use crate::transfer::size;
 use crate::values::DataRow;
@@ -50,7 +50,7 @@ impl ShardKv {
             return None;
         }
         let new = crate::install::all_new(chunk, self.options.shards)?;
-        let (bulk, rows) = gather(Home { shard, acquired: config }, new)?;
+        let (bulk, rows) = gather(ShardPrefix { shard, acquired: config }, new)?;
         let parted = Chunk {
             shard: chunk.shard,
             config: chunk.config,
@@ -71,7 +71,7 @@ impl ShardKv {
             return None;
         }
         let new = crate::restore::all_new(piece, self.options.shards)?;
-        let (bulk, rows) = gather(state.home(shard), new)?;
+        let (bulk, rows) = gather(state.prefix(shard), new)?;
         let parted = RestoreRows {
             restore: piece.restore,
             shard: piece.shard,
@@ -93,17 +93,17 @@ fn size_of(rows: &[Row]) -> usize {
 }
 
 /// The rows as they are stored, and what their shard must know of them; none: they do not ascend.
-fn gather(home: Home, new: Vec<NewRow>) -> Option<(BulkRows, Vec<StoredRow>)> {
+fn gather(prefix: ShardPrefix, new: Vec<NewRow>) -> Option<(BulkRows, Vec<StoredRow>)> {
     if !new.is_sorted_by(|(one, ..), (next, ..)| one < next) {
         return None;
     }
-    let mut bulk = BulkRows { acquired: home.acquired.get(), ..BulkRows::default() };
+    let mut bulk = BulkRows { acquired: prefix.acquired.get(), ..BulkRows::default() };
     let mut rows = Vec::with_capacity(new.len());
     for (key, row, stored) in new {
         bulk.keys += 1;
         bulk.bytes += (key.len() + row.value.len()) as u64;
         bulk.chunk_bytes += size(&key, Some(&stored)) as u64;
-        rows.push((home.key(Table::Data, &[&key]).into(), stored));
+        rows.push((prefix.key(Table::Data, &[&key]).into(), stored));
         if row.expires_at_ms != 0 {
             bulk.expiring.push(Expiring { key, at_ms: row.expires_at_ms });
         }

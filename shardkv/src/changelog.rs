@@ -22,15 +22,15 @@ impl ShardTxn<'_, '_> {
 
     /// Logs that a row has changed, if the shard is moving away. `bytes` estimates the row's size in a chunk.
     pub(crate) fn log_change(&mut self, kind: RowKind, key: &Bytes, bytes: usize) -> Result<(), EngineError> {
-        let home = self.home();
+        let prefix = self.prefix();
         let Some(Phase::BePulling(moving)) = &mut self.state.phase else { return Ok(()) };
         moving.changes += 1;
         let number = moving.changes;
         self.remove_logged_change(kind, key)?;
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let change = ChangeRow { kind, bytes, key: key.clone() };
-        self.rows.put(RowKey::Change { home, number }.encode(), change.encode());
-        let index = RowKey::ChangeOf { home, kind, key: key.clone() }.encode();
+        self.rows.put(RowKey::Change { prefix, number }.encode(), change.encode());
+        let index = RowKey::ChangeOf { prefix, kind, key: key.clone() }.encode();
         self.rows.put(index, number.to_be_bytes().to_vec());
         Ok(())
     }
@@ -40,11 +40,11 @@ impl ShardTxn<'_, '_> {
         if !self.is_leaving() {
             return Ok(());
         }
-        let home = self.home();
-        let index = RowKey::ChangeOf { home, kind, key: key.clone() }.encode();
+        let prefix = self.prefix();
+        let index = RowKey::ChangeOf { prefix, kind, key: key.clone() }.encode();
         if let Some(number) = self.rows.get(&index)? {
             let number = sound(decode_u64(&number), "change index")?;
-            self.rows.delete(RowKey::Change { home, number }.encode());
+            self.rows.delete(RowKey::Change { prefix, number }.encode());
             self.rows.delete(index);
         }
         Ok(())

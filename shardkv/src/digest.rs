@@ -46,7 +46,7 @@ impl Digest {
 impl ShardKv {
     pub(crate) fn digest(&self, rows: &dyn Reader) -> Result<u64, EngineError> {
         let mut digest = Digest(SEED);
-        digest.range(rows, b"", &RowKey::HOMES)?;
+        digest.range(rows, b"", &RowKey::SHARD_ROWS)?;
         for (shard, state) in self.shards.iter() {
             if let Some((start, end)) = self.settled_rows(shard, state) {
                 digest.range(rows, &start, &end)?;
@@ -58,18 +58,18 @@ impl ShardKv {
     // The rows that every replica has that has applied so much. Those that travel beside their commands may be there earlier, after a
     // crash.
     fn settled_rows(&self, shard: ShardId, state: &ShardState) -> Option<(Vec<u8>, Vec<u8>)> {
-        let home = state.home(shard);
-        let (start, end) = (home.prefix(), prefix_end(&home.prefix()));
+        let prefix = state.prefix(shard);
+        let (start, end) = (prefix.encode(), prefix_end(&prefix.encode()));
         match state.phase.as_ref()? {
             _ if self.is_restoring() => None,
             Phase::Pulling(Pulling { cursor, .. }) => match cursor.as_ref()? {
                 cursor if cursor.phase() == TransferPhase::Rows => {
-                    Some((start, home.key(Table::Data, &[&cursor.key])))
+                    Some((start, prefix.key(Table::Data, &[&cursor.key])))
                 }
                 _ => Some((start, end)),
             },
             Phase::Serving(_) | Phase::BePulling(_) if state.has_rows() => Some((start, end)),
-            Phase::Serving(_) | Phase::BePulling(_) => Some((home.table_end(Table::Data), end)),
+            Phase::Serving(_) | Phase::BePulling(_) => Some((prefix.table_end(Table::Data), end)),
         }
     }
 }

@@ -46,11 +46,11 @@ impl ShardKv {
 
 impl ShardTxn<'_, '_> {
     fn remove_expired(&mut self) -> Result<(), EngineError> {
-        let home = self.home();
+        let prefix = self.prefix();
         let max = self.limits.expire_keys_max;
         // None is earlier. From the table's start an engine would step over all that were removed before, each time.
-        let start = home.key(Table::Expiry, &[&self.state.next_expiry_ms.to_be_bytes()]);
-        let rows = self.rows.scan(&start, &home.table_end(Table::Expiry)).take(max + 1);
+        let start = prefix.key(Table::Expiry, &[&self.state.next_expiry_ms.to_be_bytes()]);
+        let rows = self.rows.scan(&start, &prefix.table_end(Table::Expiry)).take(max + 1);
         let earliest =
             rows.map(|row| Ok(RowKey::decode(&row?.0))).collect::<Result<Vec<_>, EngineError>>()?;
         self.state.next_expiry_ms = 0;

@@ -95,11 +95,11 @@ impl ShardKv {
         end: &[u8],
     ) -> impl Iterator<Item = Result<ExportRow, EngineError>> + 'r {
         let range = self.shards.get(shard).filter(|state| state.serves()).map(|state| {
-            let home = state.home(shard);
-            let start = [&home.prefix()[..], if begin.is_empty() { &[Table::Data as u8] } else { begin }];
+            let prefix = state.prefix(shard);
+            let start = [&prefix.encode()[..], if begin.is_empty() { &[Table::Data as u8] } else { begin }];
             let end = match end {
-                [] => home.table_end(Table::Session),
-                end => [&home.prefix()[..], end].concat().min(home.table_end(Table::Session)),
+                [] => prefix.table_end(Table::Session),
+                end => [&prefix.encode()[..], end].concat().min(prefix.table_end(Table::Session)),
             };
             let (time_ms, floor_ms) = (state.time_ms, state.floor_ms);
             rows.scan(&start.concat(), &end)

@@ -116,7 +116,7 @@ impl ShardKv {
     /// A mutating write that arrives at a frozen group: remembered or refused, and nothing changes, not even the floor.
     pub(crate) fn frozen_write(&self, rows: &dyn Reader, write: &Checked) -> Result<Reply, EngineError> {
         let (state, id) = (self.state(write.shard), write.id);
-        let stored = read_session(rows, state.home(write.shard), id.into())?;
+        let stored = read_session(rows, state.prefix(write.shard), id.into())?;
         match stored.filter(|row| row.issued_at_ms > state.floor_ms && row.seq == id.seq) {
             Some(row) => Ok(self.served(write.shard, row.reply())),
             None => Ok(self.read_only()),
@@ -155,7 +155,7 @@ impl ShardKv {
         } else if freeze.config < config {
             (Code::OutDated, format!("freeze {id} is for configuration {}, this is {config}", freeze.config))
         } else if freeze.config > config || self.settled().get() != config {
-            let (moving, debts) = (self.moving.len(), self.debts.len());
+            let (moving, debts) = (self.moving.len(), self.pending_source_gcs.len());
             let want = freeze.config;
             let message = format!(
                 "a freeze needs configuration {want} settled: this group is at {config}, with {moving} moves and {debts} debts"

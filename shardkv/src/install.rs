@@ -1,5 +1,6 @@
-//! The new owner's side of a copy: pieces installed one after the other, each exactly once (by its cursor), until the
-//! last one makes the shard serve.
+//! The target group's side of a move: installs chunks until the final one makes the shard serve.
+//!
+//! A chunk is installed only if it starts exactly at the shard's cursor, so each is installed once and in order.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use crate::api::{Chunk, Code, Last, Reply, Row, RowKind, TransferCursor, Transfe
 use crate::bulk::NewRow;
 use crate::check::check_key;
 use crate::kv::{ShardKv, done};
-use crate::rows::{Home, RowKey, Table};
+use crate::rows::{RowKey, ShardPrefix, Table};
 use crate::session::decode_session;
 use crate::shard_txn::{Lane, ShardTxn};
 use crate::state::{Phase, Pulling, Serving};
@@ -22,7 +23,7 @@ use crate::values::{DataRow, SessionRow};
 const HEAVY_ROWS: usize = 32;
 
 /// A row of a chunk that has been checked.
-enum Piece {
+enum CheckedRow {
     /// A data row that this incarnation cannot have yet: it comes from the base copy, in key order.
     /// With its stored bytes.
     Fresh(Bytes, DataRow, Bytes),
@@ -34,8 +35,8 @@ impl ShardKv {
     pub(crate) fn insert_shards(&mut self, rows: &mut Txn<'_>, chunk: Chunk) -> Result<Reply, EngineError> {
         let (shard, config) = (ShardId(chunk.shard), ConfigNum(chunk.config));
         let Some(pulling) = self.pulling_at(shard, config, chunk.cursor.as_ref()) else { return Ok(done()) };
-        let pieces = match check(&chunk, self.options.shards) {
-            Ok(pieces) => pieces,
+        let checked_rows = match check(&chunk, self.options.shards) {
+            Ok(checked_rows) => checked_rows,
             Err(what) => {
                 let message = format!(
                     "chunk of shard {shard} at configuration {config}: {what}; nothing was installed"
@@ -50,7 +51,7 @@ impl ShardKv {
         let mut txn = self.begin(rows, shard);
         match &chunk.bulk {
             Some(bulk) => txn.take_bulk(bulk)?,
-            None => pieces.into_iter().try_for_each(|piece| txn.install(piece))?,
+            None => checked_rows.into_iter().try_for_each(|checked| txn.install(checked))?,
         }
         if ends_rows(&chunk) {
             txn.end_bulk()?;
@@ -67,23 +68,25 @@ impl ShardKv {
             self.store(rows, shard, state);
             return Ok(done());
         };
-        crown(&mut state, last);
+        start_serving(&mut state, last);
         self.store(rows, shard, state);
-        self.owe(rows, config, shard, from);
+        self.add_pending_source_gc(rows, config, shard, from);
         self.advance(rows, shard, config);
         Ok(done())
     }
 
     // Reads what installing a chunk will read.
     pub(crate) fn prefetch_chunk(&self, rows: &dyn Reader, chunk: &Chunk) -> Result<(), EngineError> {
-        let home = Home { shard: ShardId(chunk.shard), acquired: ConfigNum(chunk.config) };
+        let prefix = ShardPrefix { shard: ShardId(chunk.shard), acquired: ConfigNum(chunk.config) };
         if ends_rows(chunk) {
-            rows.look(&home.key(Table::Data, &[]), &mut |_| {})?;
+            rows.look(&prefix.key(Table::Data, &[]), &mut |_| {})?;
         }
-        check(chunk, self.options.shards).unwrap_or_default().iter().try_for_each(|piece| match piece {
-            Piece::Fresh(..) => Ok(()),
-            Piece::Data(key, _) => rows.look(&home.key(Table::Data, &[key]), &mut |_| {}),
-            Piece::Session(lane, _) => rows.look(&home.session_key(lane.client, lane.lane), &mut |_| {}),
+        check(chunk, self.options.shards).unwrap_or_default().iter().try_for_each(|checked| match checked {
+            CheckedRow::Fresh(..) => Ok(()),
+            CheckedRow::Data(key, _) => rows.look(&prefix.key(Table::Data, &[key]), &mut |_| {}),
+            CheckedRow::Session(lane, _) => {
+                rows.look(&prefix.session_key(lane.client, lane.lane), &mut |_| {})
+            }
         })
     }
 
@@ -105,9 +108,15 @@ impl ShardKv {
         (state.acquired == config.get() && fits).then(|| pulling.clone())
     }
 
-    fn owe(&mut self, rows: &mut Txn<'_>, config: ConfigNum, shard: ShardId, from: GroupId) {
-        rows.put(RowKey::Debt { config, shard }.encode(), from.get().to_be_bytes().to_vec());
-        Arc::make_mut(&mut self.debts).insert((config, shard), from);
+    fn add_pending_source_gc(
+        &mut self,
+        rows: &mut Txn<'_>,
+        config: ConfigNum,
+        shard: ShardId,
+        from: GroupId,
+    ) {
+        rows.put(RowKey::PendingSourceGc { config, shard }.encode(), from.get().to_be_bytes().to_vec());
+        Arc::make_mut(&mut self.pending_source_gcs).insert((config, shard), from);
     }
 }
 
@@ -124,9 +133,9 @@ pub(crate) fn is_heavy(chunk: &Chunk) -> bool {
     ends_rows(chunk) || !is_in_rows(chunk.next.as_ref()) && chunk.rows.len() >= HEAVY_ROWS
 }
 
-// Pulling -> Serving (Gcing, by the debt). Counter, time and floor only grow, so that no version comes twice, nothing
-// expired comes back and no forgotten retry looks new.
-fn crown(state: &mut crate::state::ShardState, last: Last) {
+// Pulling -> Serving. The counter, time and floor only grow, so that no version is issued twice, no expired key
+// reappears, and no forgotten retry looks new.
+fn start_serving(state: &mut crate::state::ShardState, last: Last) {
     if !mutants::is(Bug::CounterNotMoved) {
         state.counter = state.counter.max(last.counter);
     }
@@ -137,18 +146,18 @@ fn crown(state: &mut crate::state::ShardState, last: Last) {
 }
 
 // A chunk comes from another group through checksums; what is checked here is what the state relies on.
-fn check(chunk: &Chunk, shards: u32) -> Result<Vec<Piece>, &'static str> {
+fn check(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'static str> {
     let cursor = chunk.cursor.clone().unwrap_or_default();
     let mut base = (cursor.phase() == TransferPhase::Rows).then_some(cursor.key);
-    let mut pieces = Vec::with_capacity(chunk.rows.len());
+    let mut checked_rows = Vec::with_capacity(chunk.rows.len());
     for row in &chunk.rows {
-        pieces.push(match RowKind::try_from(row.kind) {
-            Ok(RowKind::Data) => data_piece(row, chunk.shard, shards, &mut base)?,
+        checked_rows.push(match RowKind::try_from(row.kind) {
+            Ok(RowKind::Data) => check_data_row(row, chunk.shard, shards, &mut base)?,
             Ok(RowKind::Session) => {
                 base = None;
                 let (lane, row) =
                     decode_session(&row.key, row.value.as_ref()).ok_or("a session row does not decode")?;
-                Piece::Session(lane, row)
+                CheckedRow::Session(lane, row)
             }
             Err(_) => return Err("a row of an unknown kind: this node may be too old for it"),
         });
@@ -158,39 +167,44 @@ fn check(chunk: &Chunk, shards: u32) -> Result<Vec<Piece>, &'static str> {
         (Some(next), None) if turns_back(&chunk.cursor.clone().unwrap_or_default(), next) => {
             Err("the next cursor is before the present one")
         }
-        (Some(next), None) if stays_behind(next, pieces.last()) => {
+        (Some(next), None) if stays_behind(next, checked_rows.last()) => {
             Err("the next cursor is not past the rows")
         }
-        _ => Ok(pieces),
+        _ => Ok(checked_rows),
     }
 }
 
 /// The rows of a chunk, if it can be installed and brings nothing but new data rows.
 pub(crate) fn all_new(chunk: &Chunk, shards: u32) -> Option<Vec<NewRow>> {
-    let new = |piece| match piece {
-        Piece::Fresh(key, row, stored) => Some((key, row, stored)),
-        Piece::Data(..) | Piece::Session(..) => None,
+    let new = |checked| match checked {
+        CheckedRow::Fresh(key, row, stored) => Some((key, row, stored)),
+        CheckedRow::Data(..) | CheckedRow::Session(..) => None,
     };
     check(chunk, shards).ok()?.into_iter().map(new).collect()
 }
 
-fn data_piece(row: &Row, shard: u32, shards: u32, base: &mut Option<Bytes>) -> Result<Piece, &'static str> {
+fn check_data_row(
+    row: &Row,
+    shard: u32,
+    shards: u32,
+    base: &mut Option<Bytes>,
+) -> Result<CheckedRow, &'static str> {
     if check_key(&row.key).is_err() || shard_of_key(&row.key, shards).get() != shard {
         return Err("a key that is not of this shard");
     }
     let Some(value) = &row.value else {
         *base = None;
-        return Ok(Piece::Data(row.key.clone(), None));
+        return Ok(CheckedRow::Data(row.key.clone(), None));
     };
     let data = DataRow::decode(value).ok_or("a data row does not decode")?;
     let is_fresh = base.as_ref().is_some_and(|from| from.is_empty() || *from <= row.key);
     if is_fresh {
         // The next one must be greater: the key with a zero byte behind it is the least such.
         *base = Some([&row.key[..], &[0]].concat().into());
-        return Ok(Piece::Fresh(row.key.clone(), data, value.clone()));
+        return Ok(CheckedRow::Fresh(row.key.clone(), data, value.clone()));
     }
     *base = None;
-    Ok(Piece::Data(row.key.clone(), Some(data)))
+    Ok(CheckedRow::Data(row.key.clone(), Some(data)))
 }
 
 fn turns_back(cursor: &TransferCursor, next: &TransferCursor) -> bool {
@@ -199,24 +213,26 @@ fn turns_back(cursor: &TransferCursor, next: &TransferCursor) -> bool {
 }
 
 // In the base copy of data rows, whatever is at or past the cursor is not here yet: `Fresh` rests on that.
-fn stays_behind(next: &TransferCursor, last: Option<&Piece>) -> bool {
+fn stays_behind(next: &TransferCursor, last: Option<&CheckedRow>) -> bool {
     next.phase() == TransferPhase::Rows
         && match last {
-            Some(Piece::Fresh(key, ..)) => next.key <= key,
+            Some(CheckedRow::Fresh(key, ..)) => next.key <= key,
             Some(_) => true,
             None => false,
         }
 }
 
 impl ShardTxn<'_, '_> {
-    fn install(&mut self, piece: Piece) -> Result<(), EngineError> {
-        match piece {
-            Piece::Fresh(key, row, stored) => self.set_stored(&key, self.vacant(&key), Some((&row, stored))),
-            Piece::Data(key, row) => {
+    fn install(&mut self, checked: CheckedRow) -> Result<(), EngineError> {
+        match checked {
+            CheckedRow::Fresh(key, row, stored) => {
+                self.set_stored(&key, self.vacant(&key), Some((&row, stored)))
+            }
+            CheckedRow::Data(key, row) => {
                 let place = self.place(&key)?;
                 self.set_data(&key, place, row.as_ref());
             }
-            Piece::Session(lane, row) => {
+            CheckedRow::Session(lane, row) => {
                 let before = self.session(lane)?;
                 self.set_session(lane, before.as_ref(), row.as_ref());
             }

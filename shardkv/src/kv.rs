@@ -35,8 +35,8 @@ pub struct ShardKv {
     pub(crate) moving: Arc<BTreeSet<ShardId>>,
     /// Shards with keys that expire.
     pub(crate) expiring: Arc<BTreeSet<ShardId>>,
-    /// Old owners that still have to delete, by configuration and shard.
-    pub(crate) debts: Arc<BTreeMap<(ConfigNum, ShardId), GroupId>>,
+    /// The source groups that have yet to delete a shard that moved here, by configuration and shard.
+    pub(crate) pending_source_gcs: Arc<BTreeMap<(ConfigNum, ShardId), GroupId>>,
     /// The freezes in force, by id.
     pub(crate) freezes: Arc<BTreeMap<u64, FreezeRow>>,
     /// Shards that clients have written to in this round: their states' rows follow at its end.
@@ -63,7 +63,7 @@ impl ShardKv {
     pub fn phase(&self, shard: ShardId) -> ShardPhase {
         self.shards.get(shard).map_or(ShardPhase::Absent, |state| {
             let acquired = ConfigNum(state.acquired);
-            state.shard_phase(self.debts.contains_key(&(acquired, shard)))
+            state.shard_phase(self.pending_source_gcs.contains_key(&(acquired, shard)))
         })
     }
 
@@ -139,7 +139,7 @@ impl ShardKv {
             shards: ShardTable::new(options.shards),
             moving: Arc::default(),
             expiring: Arc::default(),
-            debts: Arc::default(),
+            pending_source_gcs: Arc::default(),
             freezes: Arc::default(),
             written: BTreeSet::new(),
         }
@@ -160,7 +160,7 @@ impl StateMachine for ShardKv {
         let Some(group) = rows.get(&RowKey::Group.encode())? else { return Ok(machine) };
         machine.group = GroupRow::decode_from(group)?;
         machine.configs = Arc::new(open_configs(rows)?);
-        machine.debts = Arc::new(open_debts(rows)?);
+        machine.pending_source_gcs = Arc::new(open_pending_source_gcs(rows)?);
         machine.freezes = Arc::new(open_freezes(rows)?);
         for row in rows.scan(&RowKey::SHARDS, &prefix_end(&RowKey::SHARDS)) {
             let (key, value) = row?;
@@ -292,7 +292,7 @@ impl StateMachine for ShardKv {
     }
 
     fn garbage(&self, rows: &dyn Reader) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        self.dead_homes(rows)
+        self.dead_prefixes(rows)
     }
 }
 
@@ -330,14 +330,18 @@ fn open_configs(rows: &dyn Reader) -> Result<BTreeMap<ConfigNum, Arc<ShardConfig
     Ok(configs)
 }
 
-fn open_debts(rows: &dyn Reader) -> Result<BTreeMap<(ConfigNum, ShardId), GroupId>, EngineError> {
-    let mut debts = BTreeMap::new();
-    for row in rows.scan(&RowKey::DEBTS, &prefix_end(&RowKey::DEBTS)) {
+fn open_pending_source_gcs(
+    rows: &dyn Reader,
+) -> Result<BTreeMap<(ConfigNum, ShardId), GroupId>, EngineError> {
+    let mut pending = BTreeMap::new();
+    for row in rows.scan(&RowKey::PENDING_SOURCE_GCS, &prefix_end(&RowKey::PENDING_SOURCE_GCS)) {
         let (key, value) = row?;
-        let Some(RowKey::Debt { config, shard }) = RowKey::decode(&key) else { return Err(foreign(&key)) };
-        debts.insert((config, shard), GroupId(sound(decode_u64(&value), "debt")?));
+        let Some(RowKey::PendingSourceGc { config, shard }) = RowKey::decode(&key) else {
+            return Err(foreign(&key));
+        };
+        pending.insert((config, shard), GroupId(sound(decode_u64(&value), "pending source GC")?));
     }
-    Ok(debts)
+    Ok(pending)
 }
 
 fn open_freezes(rows: &dyn Reader) -> Result<BTreeMap<u64, FreezeRow>, EngineError> {

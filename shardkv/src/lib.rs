@@ -20,7 +20,7 @@
 //!          |                      +--------> BePulling --> Sealed --+
 //!          |                     adopt n     serves; what  does not |
 //!          |                                 changes is    serve    |
-//!          |                                 noted                  |
+//!          |                                 logged                 |
 //!          +--------------------------------------------------------+
 //!                         DeleteShards(n): the incarnation dies
 //! ```
@@ -53,7 +53,7 @@
 //! * A shard's write counter, time and session floor only grow, wherever the shard goes.
 //! * A lane's write is applied at most once: its row says so, or the floor forbids it. Refusals never touch a session.
 //! * Counts of keys, bytes and sessions are exact. Every index row has its row, and every row its index row.
-//! * While a group is frozen, nothing changes that a dump holds: neither rows of homes, nor counters, times or floors.
+//! * While a group is frozen, nothing changes that a dump holds: neither rows of shard prefixes, nor counters, times or floors.
 //! * `open` over the rows gives a machine equal to the one that wrote them.
 //!
 //! Builds with debug assertions check every change of a shard's state against these rules (see `invariants`).
@@ -68,12 +68,11 @@
 //! # Where to read on
 //!
 //! [`api`] is what is asked and answered. [`rows`] lists every key in the engine, [`values`] and [`state`] what stands
-//! under them. A write goes through `write`, `session` and `stage`; a move through `adopt`, `transfer` (the old owner),
-//! `install` (the new one) and `moves` (seal, death, acknowledgement). What is refused while a cloud migration holds the
+//! under them. A write goes through `write`, `session` and `stage`; a move through `reconfigure`, `changelog` and `transfer` (the source),
+//! `install` (the target) and `moves` (seal, death, acknowledgement). What is refused while a cloud migration holds the
 //! group still stands in `freeze`; how a dump is read out in [`export`], and how one comes back in `restore`.
 
 mod actions;
-mod adopt;
 mod bulk;
 mod changelog;
 mod check;
@@ -89,6 +88,7 @@ mod kv;
 mod moves;
 mod options;
 mod read;
+mod reconfigure;
 mod restore;
 pub mod rows;
 mod session;

@@ -97,12 +97,12 @@ impl ShardKv {
         done()
     }
 
-    /// The old owner has deleted: the debt is settled.
+    /// Records that the source group has deleted the shard.
     pub(crate) fn acknowledge(&mut self, rows: &mut Txn<'_>, at: AtConfig) -> Reply {
         let (config, shard) = (ConfigNum(at.config), ShardId(at.shard));
-        if self.debts.contains_key(&(config, shard)) {
-            rows.delete(RowKey::Debt { config, shard }.encode());
-            Arc::make_mut(&mut self.debts).remove(&(config, shard));
+        if self.pending_source_gcs.contains_key(&(config, shard)) {
+            rows.delete(RowKey::PendingSourceGc { config, shard }.encode());
+            Arc::make_mut(&mut self.pending_source_gcs).remove(&(config, shard));
         }
         done()
     }

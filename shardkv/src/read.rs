@@ -49,13 +49,13 @@ impl ShardKv {
         if let Some(refusal) = self.refusal(shard) {
             return Ok(Answer::Reply(refusal));
         }
-        if let Err(refusal) = self.check_home(shard, key) {
+        if let Err(refusal) = self.check_key_shard(shard, key) {
             return Ok(Answer::Reply(self.signed(refusal)));
         }
         let state = self.state(shard);
         let now_ms = self.reader_clock(now_ms);
         let absent = Reply { code: Code::NoKey.into(), version: state.counter, ..Reply::default() };
-        let row_key = state.home(shard).key(Table::Data, &[key]);
+        let row_key = state.prefix(shard).key(Table::Data, &[key]);
         let row = if state.has_rows() { read_data(rows, &row_key)? } else { None };
         let reply = match row {
             None => absent,
@@ -73,13 +73,13 @@ impl ShardKv {
         if self.is_frozen() { 0 } else { now_ms }
     }
 
-    fn check_home(&self, shard: ShardId, key: &[u8]) -> Result<(), Reply> {
+    fn check_key_shard(&self, shard: ShardId, key: &[u8]) -> Result<(), Reply> {
         check_key(key)?;
-        let home = shard_of_key(key, self.options.shards);
-        if home == shard {
+        let actual = shard_of_key(key, self.options.shards);
+        if actual == shard {
             return Ok(());
         }
-        Err(Reply::refused(Code::Invalid, format!("a key of shard {home} asked of shard {shard}")))
+        Err(Reply::refused(Code::Invalid, format!("a key of shard {actual} asked of shard {shard}")))
     }
 
     pub(crate) fn scan(
@@ -93,12 +93,12 @@ impl ShardKv {
             return Ok(Answer::Reply(refusal));
         }
         let (state, now_ms) = (self.state(shard), self.reader_clock(now_ms));
-        let home = state.home(shard);
-        let start = home.key(Table::Data, &[&range.start]);
+        let prefix = state.prefix(shard);
+        let start = prefix.key(Table::Data, &[&range.start]);
         let end = if range.end.is_empty() {
-            home.table_end(Table::Data)
+            prefix.table_end(Table::Data)
         } else {
-            home.key(Table::Data, &[&range.end])
+            prefix.key(Table::Data, &[&range.end])
         };
         let mut page = Page::new(range, self.served(shard, Reply::ok()).config, state.counter);
         let found = state.has_rows().then(|| rows.scan(&start, &end));

@@ -3,31 +3,32 @@
 //! ```text
 //!   01 config(8)                               Config
 //!   02 shard(4)                                Shard
-//!   03 config(8) shard(4)                      Debt
+//!   03 config(8) shard(4)                      PendingSourceGc
 //!   04 freeze(8)                               Freeze
 //!   05 file(4) shard(4)                        Restored
 //!   06                                         Group
 //!   10 acquired(8) shard(4) 00 key             Data        \
 //!   10 acquired(8) shard(4) 01 client(8) lane(4)  Session   |  one incarnation of one shard:
-//!   10 acquired(8) shard(4) 02 bucket(8) client(8) lane(4)  |  these 13 bytes are its Home, and
+//!   10 acquired(8) shard(4) 02 bucket(8) client(8) lane(4)  |  these 13 bytes are its ShardPrefix;
 //!                                              SessionAge   |  everything under them lives and
 //!   10 acquired(8) shard(4) 03 number(8)       Change       |  dies together
 //!   10 acquired(8) shard(4) 04 kind(1) key     ChangeOf     |
 //!   10 acquired(8) shard(4) 05 at(8) key       Expiry      /
 //! ```
 //!
-//! Numbers are big endian, so that rows sort by them. The newest homes come last: what moves in meets no file of older rows around it, and
-//! need not be merged with any.
+//! Numbers are big endian, so that rows sort by them. The newest shard prefixes sort last, so the SSTs of an
+//! incoming shard overlap no older SST and need no compaction.
 
 use bytes::Bytes;
 use flotilla_types::{ClientId, ConfigNum, ShardId};
 
 use crate::api::RowKind;
 
-/// One incarnation of one shard: the configuration at which this group acquired it. Never used twice, so rows left
-/// over from an earlier stay are never visible in a later one.
+/// The key prefix of a shard's rows: the shard, and the configuration at which this group acquired it.
+///
+/// A prefix is never reused, so rows left over from an earlier stay in this group are never visible.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Home {
+pub struct ShardPrefix {
     /// The configuration at which the shard came here.
     pub acquired: ConfigNum,
     /// The shard.
@@ -47,8 +48,8 @@ pub enum RowKey {
         /// The shard.
         shard: ShardId,
     },
-    /// The old owner still has to delete. Value: its gid, 8 bytes big endian. Written once; deleted by Acknowledge.
-    Debt {
+    /// The source group has yet to delete a shard that moved here. Value: its gid, 8 bytes big endian. Written once; deleted by Acknowledge.
+    PendingSourceGc {
         /// The configuration of the move.
         config: ConfigNum,
         /// The shard.
@@ -71,15 +72,15 @@ pub enum RowKey {
     Group,
     /// A key of a client. Value: `DataRow`. Rewritten by each write of the key.
     Data {
-        /// Where.
-        home: Home,
+        /// The shard's prefix.
+        prefix: ShardPrefix,
         /// The client's key.
         key: Bytes,
     },
     /// The last write of a client's lane. Value: `SessionRow`. Rewritten by each write of the lane.
     Session {
-        /// Where.
-        home: Home,
+        /// The shard's prefix.
+        prefix: ShardPrefix,
         /// The client.
         client: ClientId,
         /// Its lane.
@@ -87,8 +88,8 @@ pub enum RowKey {
     },
     /// Sessions by age: exactly one for each session row. Value: empty. Written and deleted with the session's bucket.
     SessionAge {
-        /// Where.
-        home: Home,
+        /// The shard's prefix.
+        prefix: ShardPrefix,
         /// The session's `issued_at`, in units of 2048 ms.
         bucket: u64,
         /// The client.
@@ -99,24 +100,24 @@ pub enum RowKey {
     /// A row that changed while the shard is copied away, by change number. Value: `ChangeRow`. Written once, deleted
     /// when the same row changes again: so each row has at most one, its latest.
     Change {
-        /// Where.
-        home: Home,
+        /// The shard's prefix.
+        prefix: ShardPrefix,
         /// Its number, from 1.
         number: u64,
     },
     /// The number of a row's change. Value: 8 bytes big endian. Rewritten with each change.
     ChangeOf {
-        /// Where.
-        home: Home,
+        /// The shard's prefix.
+        prefix: ShardPrefix,
         /// The kind of row that changed.
         kind: RowKind,
-        /// Its key, without the home.
+        /// Its key, without the shard prefix.
         key: Bytes,
     },
     /// Keys by expiry: exactly one for each data row that expires. Value: empty. Written and deleted with the row.
     Expiry {
-        /// Where.
-        home: Home,
+        /// The shard's prefix.
+        prefix: ShardPrefix,
         /// When the key expires, in the shard's time.
         at_ms: u64,
         /// The client's key.
@@ -126,13 +127,13 @@ pub enum RowKey {
 
 const CONFIG: u8 = 0x01;
 const SHARD: u8 = 0x02;
-const DEBT: u8 = 0x03;
+const PENDING_SOURCE_GC: u8 = 0x03;
 const FREEZE: u8 = 0x04;
 const RESTORED: u8 = 0x05;
 const GROUP: u8 = 0x06;
-const HOME: u8 = 0x10;
+const SHARD_ROW: u8 = 0x10;
 
-/// The tables of one home.
+/// The tables under one shard prefix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Table {
@@ -153,21 +154,21 @@ pub enum Table {
 /// The length of a table's prefix: what stands before the part that is the table's own.
 pub const TABLE_PREFIX_BYTES: usize = 14;
 
-impl Home {
-    /// The prefix of every row of this home.
-    pub fn prefix(self) -> Vec<u8> {
-        self.prefix_and(0)
+impl ShardPrefix {
+    /// Returns the bytes with which every key of the shard begins.
+    pub fn encode(self) -> Vec<u8> {
+        self.encode_with_capacity(0)
     }
 
     // With room for exactly so many bytes more: a vector without spare room becomes `Bytes` as it is.
-    fn prefix_and(self, more: usize) -> Vec<u8> {
+    fn encode_with_capacity(self, more: usize) -> Vec<u8> {
         let mut out = Vec::with_capacity(TABLE_PREFIX_BYTES - 1 + more);
         out.extend_from_slice(&self.bytes());
         out
     }
 
     fn bytes(self) -> [u8; TABLE_PREFIX_BYTES - 1] {
-        let mut out = [HOME; TABLE_PREFIX_BYTES - 1];
+        let mut out = [SHARD_ROW; TABLE_PREFIX_BYTES - 1];
         out[1..9].copy_from_slice(&self.acquired.get().to_be_bytes());
         out[9..].copy_from_slice(&self.shard.get().to_be_bytes());
         out
@@ -184,7 +185,7 @@ impl Home {
 
     /// The prefix of one table, followed by `rest`.
     pub fn key(self, table: Table, rest: &[&[u8]]) -> Vec<u8> {
-        let mut out = self.prefix_and(1 + rest.iter().map(|part| part.len()).sum::<usize>());
+        let mut out = self.encode_with_capacity(1 + rest.iter().map(|part| part.len()).sum::<usize>());
         out.push(table as u8);
         rest.iter().for_each(|part| out.extend_from_slice(part));
         out
@@ -192,21 +193,21 @@ impl Home {
 
     /// The end of a table: the first key that is not in it.
     pub fn table_end(self, table: Table) -> Vec<u8> {
-        let mut out = self.prefix_and(1);
+        let mut out = self.encode_with_capacity(1);
         out.push(table as u8 + 1);
         out
     }
 }
 
 impl RowKey {
-    /// The prefix of all homes.
-    pub const HOMES: [u8; 1] = [HOME];
+    /// The first byte of every [`ShardPrefix`].
+    pub const SHARD_ROWS: [u8; 1] = [SHARD_ROW];
     /// The prefix of all configurations.
     pub const CONFIGS: [u8; 1] = [CONFIG];
     /// The prefix of all shard states.
     pub const SHARDS: [u8; 1] = [SHARD];
-    /// The prefix of all debts.
-    pub const DEBTS: [u8; 1] = [DEBT];
+    /// The prefix of all [`RowKey::PendingSourceGc`] rows.
+    pub const PENDING_SOURCE_GCS: [u8; 1] = [PENDING_SOURCE_GC];
     /// The prefix of all freezes.
     pub const FREEZES: [u8; 1] = [FREEZE];
     /// The prefix of all files of a restore.
@@ -218,22 +219,22 @@ impl RowKey {
             Self::Group => vec![GROUP],
             Self::Config { num } => [&[CONFIG][..], &num.get().to_be_bytes()].concat(),
             Self::Shard { shard } => [&[SHARD][..], &shard.get().to_be_bytes()].concat(),
-            Self::Debt { config, shard } => {
-                [&[DEBT][..], &config.get().to_be_bytes(), &shard.get().to_be_bytes()].concat()
+            Self::PendingSourceGc { config, shard } => {
+                [&[PENDING_SOURCE_GC][..], &config.get().to_be_bytes(), &shard.get().to_be_bytes()].concat()
             }
             Self::Restored { file, shard } => {
                 [&[RESTORED][..], &file.to_be_bytes(), &shard.get().to_be_bytes()].concat()
             }
             Self::Freeze { freeze } => [&[FREEZE][..], &freeze.to_be_bytes()].concat(),
-            Self::Data { home, key } => home.key(Table::Data, &[key]),
-            Self::Session { home, client, lane } => home.session_key(*client, *lane).to_vec(),
-            Self::SessionAge { home, bucket, client, lane } => home.key(
+            Self::Data { prefix, key } => prefix.key(Table::Data, &[key]),
+            Self::Session { prefix, client, lane } => prefix.session_key(*client, *lane).to_vec(),
+            Self::SessionAge { prefix, bucket, client, lane } => prefix.key(
                 Table::SessionAge,
                 &[&bucket.to_be_bytes(), &client.get().to_be_bytes(), &lane.to_be_bytes()],
             ),
-            Self::Change { home, number } => home.key(Table::Change, &[&number.to_be_bytes()]),
-            Self::ChangeOf { home, kind, key } => home.key(Table::ChangeOf, &[&[*kind as u8], key]),
-            Self::Expiry { home, at_ms, key } => home.key(Table::Expiry, &[&at_ms.to_be_bytes(), key]),
+            Self::Change { prefix, number } => prefix.key(Table::Change, &[&number.to_be_bytes()]),
+            Self::ChangeOf { prefix, kind, key } => prefix.key(Table::ChangeOf, &[&[*kind as u8], key]),
+            Self::Expiry { prefix, at_ms, key } => prefix.key(Table::Expiry, &[&at_ms.to_be_bytes(), key]),
         }
     }
 
@@ -244,45 +245,47 @@ impl RowKey {
             GROUP => Self::Group,
             CONFIG => Self::Config { num: ConfigNum(input.u64()?) },
             SHARD => Self::Shard { shard: ShardId(input.u32()?) },
-            DEBT => Self::Debt { config: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) },
+            PENDING_SOURCE_GC => {
+                Self::PendingSourceGc { config: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) }
+            }
             RESTORED => Self::Restored { file: input.u32()?, shard: ShardId(input.u32()?) },
             FREEZE => Self::Freeze { freeze: input.u64()? },
-            HOME => {
-                let home = Home { acquired: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) };
-                Self::decode_table(home, input.byte()?, &mut input)?
+            SHARD_ROW => {
+                let prefix = ShardPrefix { acquired: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) };
+                Self::decode_table(prefix, input.byte()?, &mut input)?
             }
             _ => return None,
         };
         input.is_done().then_some(key)
     }
 
-    fn decode_table(home: Home, table: u8, input: &mut Input<'_>) -> Option<Self> {
+    fn decode_table(prefix: ShardPrefix, table: u8, input: &mut Input<'_>) -> Option<Self> {
         Some(match table {
-            0 => Self::Data { home, key: input.rest() },
-            1 => Self::Session { home, client: ClientId(input.u64()?), lane: input.u32()? },
+            0 => Self::Data { prefix, key: input.rest() },
+            1 => Self::Session { prefix, client: ClientId(input.u64()?), lane: input.u32()? },
             2 => Self::SessionAge {
-                home,
+                prefix,
                 bucket: input.u64()?,
                 client: ClientId(input.u64()?),
                 lane: input.u32()?,
             },
-            3 => Self::Change { home, number: input.u64()? },
+            3 => Self::Change { prefix, number: input.u64()? },
             4 => {
                 let kind = RowKind::try_from(i32::from(input.byte()?)).ok()?;
-                Self::ChangeOf { home, kind, key: input.rest() }
+                Self::ChangeOf { prefix, kind, key: input.rest() }
             }
-            5 => Self::Expiry { home, at_ms: input.u64()?, key: input.rest() },
+            5 => Self::Expiry { prefix, at_ms: input.u64()?, key: input.rest() },
             _ => return None,
         })
     }
 
-    /// The home a key belongs to, if to any.
-    pub fn home_of(bytes: &Bytes) -> Option<Home> {
+    /// Returns the shard prefix of a key, if it has one.
+    pub fn prefix_of(bytes: &Bytes) -> Option<ShardPrefix> {
         let mut input = Input { bytes, at: 0 };
-        if input.byte()? != HOME {
+        if input.byte()? != SHARD_ROW {
             return None;
         }
-        Some(Home { acquired: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) })
+        Some(ShardPrefix { acquired: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) })
     }
 }
 

@@ -139,9 +139,9 @@ impl ShardTxn<'_, '_> {
     }
 
     fn oldest_sessions(&self, max: usize) -> Result<Vec<(u64, Lane)>, EngineError> {
-        let home = self.home();
-        let start = home.key(Table::SessionAge, &[&self.state.oldest_bucket.to_be_bytes()]);
-        let rows = self.rows.scan(&start, &home.table_end(Table::SessionAge));
+        let prefix = self.prefix();
+        let start = prefix.key(Table::SessionAge, &[&self.state.oldest_bucket.to_be_bytes()]);
+        let rows = self.rows.scan(&start, &prefix.table_end(Table::SessionAge));
         rows.take(max)
             .map(|row| match RowKey::decode(&row?.0) {
                 Some(RowKey::SessionAge { bucket, client, lane, .. }) => Ok((bucket, Lane { client, lane })),

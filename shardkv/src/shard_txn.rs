@@ -6,7 +6,7 @@ use flotilla_types::{ClientId, EngineError, Reader, ShardId, Txn};
 
 use crate::api::{BulkRows, WriteId};
 use crate::options::KvLimits;
-use crate::rows::{Home, RowKey, Table};
+use crate::rows::{RowKey, ShardPrefix, Table};
 use crate::state::ShardState;
 use crate::values::{DataRow, SessionRow, sound};
 
@@ -34,7 +34,7 @@ impl From<WriteId> for Lane {
 }
 
 impl Lane {
-    /// The key of its row, without the home.
+    /// The key of its row, without the shard prefix.
     pub(crate) fn key(self) -> Bytes {
         [&self.client.get().to_be_bytes()[..], &self.lane.to_be_bytes()].concat().into()
     }
@@ -62,8 +62,8 @@ pub(crate) fn bucket_end(bucket: u64) -> u64 {
 }
 
 impl ShardTxn<'_, '_> {
-    pub(crate) fn home(&self) -> Home {
-        self.state.home(self.shard)
+    pub(crate) fn prefix(&self) -> ShardPrefix {
+        self.state.prefix(self.shard)
     }
 
     /// A data row as stored, expired or not, and its place.
@@ -86,7 +86,7 @@ impl ShardTxn<'_, '_> {
 
     /// The place of a key that has no row.
     pub(crate) fn vacant(&self, key: &Bytes) -> Place {
-        Place { row_key: self.home().key(Table::Data, &[key]).into(), before: None }
+        Place { row_key: self.prefix().key(Table::Data, &[key]).into(), before: None }
     }
 
     /// Replaces the data row of a key at its place.
@@ -115,7 +115,7 @@ impl ShardTxn<'_, '_> {
 
     /// Takes the data rows that came beside the command. None of their keys is in use.
     pub(crate) fn take_bulk(&mut self, bulk: &BulkRows) -> Result<(), EngineError> {
-        self.rows.take_bulk(self.home().key(Table::Data, &[]))?;
+        self.rows.take_bulk(self.prefix().key(Table::Data, &[]))?;
         self.state.keys += bulk.keys;
         self.state.bytes += bulk.bytes;
         bulk.expiring.iter().for_each(|new| self.move_expiry(&new.key, 0, new.at_ms));
@@ -124,19 +124,19 @@ impl ShardTxn<'_, '_> {
 
     /// No more data rows come so: those that came are made ready now, not when clients wait for them.
     pub(crate) fn end_bulk(&self) -> Result<(), EngineError> {
-        self.rows.await_bulk(&self.home().key(Table::Data, &[]))
+        self.rows.await_bulk(&self.prefix().key(Table::Data, &[]))
     }
 
     fn move_expiry(&mut self, key: &Bytes, old_ms: u64, new_ms: u64) {
         if old_ms == new_ms {
             return;
         }
-        let home = self.home();
+        let prefix = self.prefix();
         if old_ms != 0 {
-            self.rows.delete(RowKey::Expiry { home, at_ms: old_ms, key: key.clone() }.encode());
+            self.rows.delete(RowKey::Expiry { prefix, at_ms: old_ms, key: key.clone() }.encode());
         }
         if new_ms != 0 {
-            self.rows.put(RowKey::Expiry { home, at_ms: new_ms, key: key.clone() }.encode(), Bytes::new());
+            self.rows.put(RowKey::Expiry { prefix, at_ms: new_ms, key: key.clone() }.encode(), Bytes::new());
             let next = self.state.next_expiry_ms;
             self.state.next_expiry_ms = if next == 0 { new_ms } else { next.min(new_ms) };
         }
@@ -144,13 +144,13 @@ impl ShardTxn<'_, '_> {
 
     /// A session row as stored, gone below the floor or not.
     pub(crate) fn session(&self, lane: Lane) -> Result<Option<SessionRow>, EngineError> {
-        read_session(&*self.rows, self.home(), lane)
+        read_session(&*self.rows, self.prefix(), lane)
     }
 
     /// Replaces a session row that was `before`.
     pub(crate) fn set_session(&mut self, lane: Lane, before: Option<&SessionRow>, now: Option<&SessionRow>) {
-        let (home, client, number) = (self.home(), lane.client, lane.lane);
-        let key = RowKey::Session { home, client, lane: number }.encode();
+        let (prefix, client, number) = (self.prefix(), lane.client, lane.lane);
+        let key = RowKey::Session { prefix, client, lane: number }.encode();
         match now {
             Some(row) => self.rows.put(key, row.encode()),
             None => self.rows.delete(key),
@@ -162,13 +162,13 @@ impl ShardTxn<'_, '_> {
         }
         if let Some(bucket) = old {
             subtract(&mut self.state.sessions, 1);
-            self.rows.delete(RowKey::SessionAge { home, bucket, client, lane: number }.encode());
+            self.rows.delete(RowKey::SessionAge { prefix, bucket, client, lane: number }.encode());
         }
         if let Some(bucket) = new {
             let alone = self.state.sessions == 0;
             self.state.oldest_bucket = if alone { bucket } else { self.state.oldest_bucket.min(bucket) };
             self.state.sessions += 1;
-            self.rows.put(RowKey::SessionAge { home, bucket, client, lane: number }.encode(), Bytes::new());
+            self.rows.put(RowKey::SessionAge { prefix, bucket, client, lane: number }.encode(), Bytes::new());
         }
     }
 }
@@ -204,11 +204,11 @@ impl From<&DataRow> for Extent {
 /// A session row as stored, in any view.
 pub(crate) fn read_session(
     rows: &dyn Reader,
-    home: Home,
+    prefix: ShardPrefix,
     lane: Lane,
 ) -> Result<Option<SessionRow>, EngineError> {
     let mut found = None;
-    let key = home.session_key(lane.client, lane.lane);
+    let key = prefix.session_key(lane.client, lane.lane);
     rows.look(&key, &mut |stored| found = Some(SessionRow::decode(stored)))?;
     found.map(|row| sound(row, "session")).transpose()
 }

@@ -4,7 +4,7 @@ use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use crate::api::{ShardPhase, TransferCursor};
-use crate::rows::Home;
+use crate::rows::ShardPrefix;
 
 /// The group's own row.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -55,7 +55,7 @@ pub struct FreezeRow {
 /// One shard of the group. All zero: absent, and never here.
 ///
 /// Invariants: while not moving, the shard has processed every adopted configuration; `keys`, `bytes` and `sessions`
-/// count the rows of [`ShardState::home`] exactly; `counter`, `time_ms` and `floor_ms` only grow.
+/// count the rows of [`ShardState::prefix`] exactly; `counter`, `time_ms` and `floor_ms` only grow.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ShardState {
     /// Where it stands; none: absent.
@@ -103,7 +103,7 @@ pub struct ShardState {
 /// Where a shard that is not absent stands.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub enum Phase {
-    /// Complete and serving. (Gcing is Serving with a debt at the configuration of acquisition.)
+    /// Complete and serving. (Gcing is Serving with a pending source GC at the configuration of acquisition.)
     #[prost(message, tag = "1")]
     Serving(Serving),
     /// On its way here.
@@ -157,8 +157,8 @@ pub struct BePulling {
 
 impl ShardState {
     /// Where its rows are.
-    pub fn home(&self, shard: ShardId) -> Home {
-        Home { shard, acquired: ConfigNum(self.acquired) }
+    pub fn prefix(&self, shard: ShardId) -> ShardPrefix {
+        ShardPrefix { shard, acquired: ConfigNum(self.acquired) }
     }
 
     /// Whether it takes reads and writes.
@@ -179,11 +179,11 @@ impl ShardState {
         }
     }
 
-    /// The phase's name; a debt at the configuration of acquisition makes Serving Gcing.
-    pub fn shard_phase(&self, owes: bool) -> ShardPhase {
+    /// Returns the phase as clients see it. A serving shard is `Gcing` while its source has yet to delete it.
+    pub fn shard_phase(&self, is_source_gc_pending: bool) -> ShardPhase {
         match &self.phase {
             None => ShardPhase::Absent,
-            Some(Phase::Serving(_)) if owes => ShardPhase::Gcing,
+            Some(Phase::Serving(_)) if is_source_gc_pending => ShardPhase::Gcing,
             Some(Phase::Serving(_)) => ShardPhase::Serving,
             Some(Phase::Pulling(_)) => ShardPhase::Pulling,
             Some(Phase::BePulling(moving)) if moving.sealed => ShardPhase::Sealed,
@@ -198,7 +198,7 @@ impl ShardState {
         self.phase = Some(Phase::BePulling(moving));
     }
 
-    /// BePulling -> Serving: the move was taken back before the seal. What changed meanwhile needs no note any more.
+    /// BePulling -> Serving: the move was taken back before the seal. Its change log is no longer needed.
     pub(crate) fn stay(&mut self) {
         if let Some(Phase::BePulling(moving)) = &self.phase {
             self.changes = moving.changes;
@@ -206,7 +206,7 @@ impl ShardState {
         }
     }
 
-    /// Absent -> Pulling, under a new home without rows.
+    /// Absent -> Pulling, under a new shard prefix without rows.
     pub(crate) fn start_coming(&mut self, config: ConfigNum, from: GroupId) {
         self.forget_rows();
         self.acquired = config.get();

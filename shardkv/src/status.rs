@@ -13,7 +13,7 @@ impl ShardKv {
             config: self.config().get(),
             settled: self.settled().get(),
             shards: present.map(|(shard, state)| self.shard_status(shard, state)).collect(),
-            debts: self.debts.len() as u64,
+            debts: self.pending_source_gcs.len() as u64,
             freezes: self.frozen(),
         }
     }
@@ -33,7 +33,7 @@ impl ShardKv {
 
     // It has arrived, and its old owner has yet to delete it.
     fn deletion_status(&self, shard: ShardId, state: &ShardState) -> Option<MoveStatus> {
-        let from = self.debts.get(&(ConfigNum(state.acquired), shard))?;
+        let from = self.pending_source_gcs.get(&(ConfigNum(state.acquired), shard))?;
         let step = "deleting".to_owned();
         Some(MoveStatus { peer: from.get(), config: state.acquired, step, ..MoveStatus::default() })
     }

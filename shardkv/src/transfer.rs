@@ -18,7 +18,7 @@ use flotilla_types::{ConfigNum, EngineError, Reader, ShardId};
 use crate::api::{Chunk, Last, ROUNDS_SEALED, Row, RowKind, TransferAnswer, TransferCursor, TransferPhase};
 use crate::kv::ShardKv;
 use crate::moves::Stand;
-use crate::rows::{Home, RowKey, TABLE_PREFIX_BYTES, Table};
+use crate::rows::{RowKey, ShardPrefix, TABLE_PREFIX_BYTES, Table};
 use crate::state::{BePulling, ShardState};
 use crate::values::{ChangeRow, DataRow, SessionRow, sound};
 
@@ -66,7 +66,7 @@ impl ShardKv {
         let state = self.state(ask.shard);
         let builder = ChunkBuilder {
             rows,
-            home: state.home(ask.shard),
+            prefix: state.prefix(ask.shard),
             state,
             moving,
             chunk_rows: Vec::new(),
@@ -92,7 +92,7 @@ fn is_close(moving: &BePulling, cursor: &TransferCursor) -> bool {
 /// Builds one chunk.
 struct ChunkBuilder<'r> {
     rows: &'r dyn Reader,
-    home: Home,
+    prefix: ShardPrefix,
     state: &'r ShardState,
     moving: BePulling,
     chunk_rows: Vec<Row>,
@@ -151,7 +151,7 @@ impl<'r> ChunkBuilder<'r> {
     // Adds rows of one table from `key` on. Returns the first key that did not fit.
     fn base(&mut self, table: Table, kind: RowKind, key: &Bytes) -> Result<Option<Bytes>, EngineError> {
         let rows = self.rows;
-        for row in rows.scan(&self.home.key(table, &[key]), &self.home.table_end(table)) {
+        for row in rows.scan(&self.prefix.key(table, &[key]), &self.prefix.table_end(table)) {
             let (key, value) = row?;
             let key = key.slice(TABLE_PREFIX_BYTES..);
             if !self.fits(&key, Some(&value)) {
@@ -214,10 +214,11 @@ impl<'r> ChunkBuilder<'r> {
 
     // The change rows after the cursor, in order.
     fn changes(&self, cursor: &TransferCursor) -> Rows<'r> {
-        let (rows, home) = (self.rows, self.home);
-        let key_after = move |number: u64| RowKey::Change { home, number: number.saturating_add(1) }.encode();
+        let (rows, prefix) = (self.rows, self.prefix);
+        let key_after =
+            move |number: u64| RowKey::Change { prefix, number: number.saturating_add(1) }.encode();
         if !is_close(&self.moving, cursor) {
-            return rows.scan(&key_after(cursor.counter), &home.table_end(Table::Change));
+            return rows.scan(&key_after(cursor.counter), &prefix.table_end(Table::Change));
         }
         Box::new((cursor.counter..self.moving.changes).map(key_after).filter_map(move |key| {
             rows.get(&key).map(|found| found.map(|value| (key.into(), value))).transpose()
@@ -248,7 +249,7 @@ impl<'r> ChunkBuilder<'r> {
             RowKind::Data => Table::Data,
             RowKind::Session => Table::Session,
         };
-        self.rows.get(&self.home.key(table, &[&change.key]))
+        self.rows.get(&self.prefix.key(table, &[&change.key]))
     }
 
     // The first row always fits, however large it is.

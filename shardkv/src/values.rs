@@ -160,7 +160,7 @@ pub struct ChangeRow {
     pub kind: RowKind,
     /// About how many bytes the change will take to ship.
     pub bytes: u32,
-    /// The row's key, without the home.
+    /// The row's key, without the shard prefix.
     pub key: Bytes,
 }
 

@@ -32,7 +32,7 @@ pub enum Kind {
     /// The new owner has everything: the old rows die.
     #[prost(message, tag = "5")]
     DeleteShards(AtConfig),
-    /// The old owner has deleted: the debt is settled.
+    /// Records that the source group has deleted the shard.
     #[prost(message, tag = "6")]
     Acknowledge(AtConfig),
     /// Moves a shard's replicated time on, so that a read can see a key expire.

@@ -192,7 +192,7 @@ fn rows_of_a_restore_that_is_still_to_come_are_not_seen() {
     assert!(new.groups[0].leader.bulks > 0, "all came one by one");
     let mut early = WriteBatch::default();
     let is_data = |key: &Bytes| matches!(RowKey::decode(key), Some(RowKey::Data { .. }));
-    let rows = world::invariants::rows(&new.groups[0].leader, &RowKey::HOMES, b"");
+    let rows = world::invariants::rows(&new.groups[0].leader, &RowKey::SHARD_ROWS, b"");
     rows.into_iter().filter(|(key, _)| is_data(key)).for_each(|(key, row)| early.put(key, row));
     assert_eq!(early.ops.len(), keys.len());
     crashed.engine.write(early).expect("memory does not fail");

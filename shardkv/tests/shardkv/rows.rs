@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use flotilla_shardkv::api::{Code, RowKind};
-use flotilla_shardkv::rows::{Home, RowKey};
+use flotilla_shardkv::rows::{RowKey, ShardPrefix};
 use flotilla_shardkv::values::{ChangeRow, DataRow, Outcome, SessionRow};
 use flotilla_types::{ClientId, ConfigNum, ShardId};
 use proptest::prelude::*;
 
-fn home() -> impl Strategy<Value = Home> {
+fn prefix() -> impl Strategy<Value = ShardPrefix> {
     (any::<u32>(), any::<u64>())
-        .prop_map(|(shard, num)| Home { shard: ShardId(shard), acquired: ConfigNum(num) })
+        .prop_map(|(shard, num)| ShardPrefix { shard: ShardId(shard), acquired: ConfigNum(num) })
 }
 
 fn bytes() -> impl Strategy<Value = Bytes> {
@@ -26,19 +26,26 @@ fn key() -> impl Strategy<Value = RowKey> {
         Just(RowKey::Group),
         any::<u64>().prop_map(|num| RowKey::Config { num: ConfigNum(num) }),
         any::<u32>().prop_map(|shard| RowKey::Shard { shard: ShardId(shard) }),
-        at.prop_map(|(config, shard)| RowKey::Debt { config: ConfigNum(config), shard: ShardId(shard) }),
-        (home(), bytes()).prop_map(|(home, key)| RowKey::Data { home, key }),
-        (home(), any::<u64>(), any::<u32>()).prop_map(|(home, client, lane)| RowKey::Session {
-            home,
+        at.prop_map(|(config, shard)| RowKey::PendingSourceGc {
+            config: ConfigNum(config),
+            shard: ShardId(shard)
+        }),
+        (prefix(), bytes()).prop_map(|(prefix, key)| RowKey::Data { prefix, key }),
+        (prefix(), any::<u64>(), any::<u32>()).prop_map(|(prefix, client, lane)| RowKey::Session {
+            prefix,
             client: ClientId(client),
             lane
         }),
-        (home(), any::<u64>(), any::<u64>(), any::<u32>()).prop_map(|(home, bucket, client, lane)| {
-            RowKey::SessionAge { home, bucket, client: ClientId(client), lane }
+        (prefix(), any::<u64>(), any::<u64>(), any::<u32>()).prop_map(|(prefix, bucket, client, lane)| {
+            RowKey::SessionAge { prefix, bucket, client: ClientId(client), lane }
         }),
-        (home(), any::<u64>()).prop_map(|(home, number)| RowKey::Change { home, number }),
-        (home(), kind(), bytes()).prop_map(|(home, kind, key)| RowKey::ChangeOf { home, kind, key }),
-        (home(), any::<u64>(), bytes()).prop_map(|(home, at_ms, key)| RowKey::Expiry { home, at_ms, key }),
+        (prefix(), any::<u64>()).prop_map(|(prefix, number)| RowKey::Change { prefix, number }),
+        (prefix(), kind(), bytes()).prop_map(|(prefix, kind, key)| RowKey::ChangeOf { prefix, kind, key }),
+        (prefix(), any::<u64>(), bytes()).prop_map(|(prefix, at_ms, key)| RowKey::Expiry {
+            prefix,
+            at_ms,
+            key
+        }),
     ]
 }
 
@@ -91,7 +98,7 @@ proptest! {
     fn other_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
         let bytes = Bytes::from(bytes);
         RowKey::decode(&bytes);
-        RowKey::home_of(&bytes);
+        RowKey::prefix_of(&bytes);
         DataRow::decode(&bytes);
         SessionRow::decode(&bytes);
         ChangeRow::decode(&bytes);

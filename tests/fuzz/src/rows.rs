@@ -26,10 +26,10 @@ fn same(encoded: Option<Vec<u8>>, bytes: &Bytes) {
 
 fn key(bytes: &Bytes) {
     let decoded = RowKey::decode(bytes);
-    let home = RowKey::home_of(bytes);
-    if let Some(RowKey::Data { home: of, .. } | RowKey::Session { home: of, .. }) = &decoded {
-        assert_eq!(home, Some(*of), "a row's home is in its key");
-        assert!(bytes.starts_with(&of.prefix()));
+    let prefix = RowKey::prefix_of(bytes);
+    if let Some(RowKey::Data { prefix: of, .. } | RowKey::Session { prefix: of, .. }) = &decoded {
+        assert_eq!(prefix, Some(*of), "a row's prefix is in its key");
+        assert!(bytes.starts_with(&of.encode()));
     }
     same(decoded.map(|key| key.encode()), bytes);
 }

@@ -10,7 +10,7 @@ use flotilla_shardctrler::api::command as ctrl;
 use flotilla_shardkv::api::command::{AtConfig, Kind, Reported, Seal, Tick, Write};
 use flotilla_shardkv::api::{Chunk, Command, Last, Row, TransferCursor, WriteId};
 use flotilla_shardkv::api::{freeze, restore};
-use flotilla_shardkv::rows::{Home, RowKey};
+use flotilla_shardkv::rows::{RowKey, ShardPrefix};
 use flotilla_shardkv::values::{DataRow, SessionRow};
 use flotilla_types::{ClientId, ConfigNum, ShardConfig, ShardId, Wire};
 
@@ -88,13 +88,13 @@ fn wire() -> Vec<Vec<u8>> {
 }
 
 fn rows() -> Vec<Vec<u8>> {
-    let home = Home { shard: ShardId(1), acquired: ConfigNum(2) };
+    let prefix = ShardPrefix { shard: ShardId(1), acquired: ConfigNum(2) };
     let keys = [
         RowKey::Group,
-        RowKey::Debt { config: ConfigNum(1), shard: ShardId(2) },
-        RowKey::Data { home, key: Bytes::from_static(b"key") },
-        RowKey::SessionAge { home, bucket: 1, client: ClientId(2), lane: 3 },
-        RowKey::Expiry { home, at_ms: 4, key: Bytes::from_static(b"key") },
+        RowKey::PendingSourceGc { config: ConfigNum(1), shard: ShardId(2) },
+        RowKey::Data { prefix, key: Bytes::from_static(b"key") },
+        RowKey::SessionAge { prefix, bucket: 1, client: ClientId(2), lane: 3 },
+        RowKey::Expiry { prefix, at_ms: 4, key: Bytes::from_static(b"key") },
     ];
     let mut found: Vec<_> = keys.iter().map(|key| [vec![0], key.encode()].concat()).collect();
     found.push([vec![1], data().encode()].concat());

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::{Answer, GroupStatus, Query, RowKind};
-use flotilla_shardkv::rows::{Home, RowKey};
+use flotilla_shardkv::rows::{RowKey, ShardPrefix};
 use flotilla_shardkv::state::ShardState;
 use flotilla_shardkv::values::{ChangeRow, DataRow, SessionRow};
 use flotilla_types::{Reader, ShardId, StateMachine, Wire};
@@ -19,7 +19,7 @@ pub fn rows(replica: &Replica, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> 
     view.scan(start, end).map(|row| row.expect("memory does not fail")).collect()
 }
 
-/// The rows of one home, counted and compared with each other.
+/// The rows of one shard prefix, counted and compared with each other.
 #[derive(Default)]
 struct Census {
     keys: u64,
@@ -33,10 +33,10 @@ struct Census {
 }
 
 impl Census {
-    fn of(replica: &Replica, home: Home) -> Self {
+    fn of(replica: &Replica, prefix: ShardPrefix) -> Self {
         let mut census = Self::default();
-        let prefix = home.prefix();
-        for (key, value) in rows(replica, &prefix, &flotilla_types::engine::prefix_end(&prefix)) {
+        let start = prefix.encode();
+        for (key, value) in rows(replica, &start, &flotilla_types::engine::prefix_end(&start)) {
             census.count(RowKey::decode(&key).expect("every key is a row key"), &value);
         }
         census
@@ -72,7 +72,7 @@ impl Census {
                 let number = u64::from_be_bytes(value.as_ref().try_into().expect("8 bytes"));
                 self.change_index.insert((kind, key), number);
             }
-            other => panic!("{other:?} is not in a home"),
+            other => panic!("{other:?} is not in a prefix"),
         }
     }
 }
@@ -92,7 +92,7 @@ pub fn check(replica: &Replica) {
 }
 
 fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
-    let census = Census::of(replica, state.home(shard));
+    let census = Census::of(replica, state.prefix(shard));
     assert_eq!((state.keys, state.bytes), (census.keys, census.bytes), "keys and bytes of shard {shard}");
     assert_eq!(state.sessions, census.sessions.len() as u64, "sessions of shard {shard}");
     assert_eq!(census.sessions, census.session_index, "sessions by age");
@@ -106,24 +106,25 @@ fn check_shard(replica: &Replica, shard: ShardId, state: &ShardState) {
     }
 }
 
-// Every home is alive or garbage, and none is both.
+// Every shard prefix is alive or garbage, and none is both.
 fn check_garbage(replica: &Replica, status: &GroupStatus) {
     let garbage = replica.kv.garbage(&replica.engine.view()).expect("memory does not fail");
     let is_garbage = |key: &Bytes| garbage.iter().any(|(start, end)| start <= key && key < end);
-    for (key, _) in rows(replica, &RowKey::HOMES, b"") {
-        let home = RowKey::home_of(&key).expect("a home");
-        let state = rows(replica, &RowKey::Shard { shard: home.shard }.encode(), &RowKey::DEBTS);
-        let present = status.shards.iter().any(|shard| shard.shard == home.shard.get());
+    for (key, _) in rows(replica, &RowKey::SHARD_ROWS, b"") {
+        let prefix = RowKey::prefix_of(&key).expect("a prefix");
+        let state =
+            rows(replica, &RowKey::Shard { shard: prefix.shard }.encode(), &RowKey::PENDING_SOURCE_GCS);
+        let present = status.shards.iter().any(|shard| shard.shard == prefix.shard.get());
         let state = state.into_iter().next().map(|row| ShardState::decode_from(row.1).expect("a state row"));
-        let alive = present && state.is_some_and(|state| state.acquired == home.acquired.get());
+        let alive = present && state.is_some_and(|state| state.acquired == prefix.acquired.get());
         assert_eq!(alive, !is_garbage(&key), "row {:?}", RowKey::decode(&key));
     }
 }
 
-/// What a dump would hold: the shards' states and every row of their homes, dead ones included.
+/// What a dump would hold: the shards' states and every row of their shard prefixes, dead ones included.
 pub fn cut(replica: &Replica) -> Vec<(Bytes, Bytes)> {
     let mut all = rows(replica, &RowKey::SHARDS, &flotilla_types::engine::prefix_end(&RowKey::SHARDS));
-    all.extend(rows(replica, &RowKey::HOMES, b""));
+    all.extend(rows(replica, &RowKey::SHARD_ROWS, b""));
     all
 }
 

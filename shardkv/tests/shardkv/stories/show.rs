@@ -80,11 +80,13 @@ pub fn action(action: &Action) -> String {
 
 pub fn row_key(key: &RowKey) -> String {
     match key {
-        RowKey::Data { home, key } => format!("{:?}@{:?} {}", home.shard, home.acquired, text(key)),
-        RowKey::Session { home, client, lane } => {
-            format!("{:?}@{:?} session {client}/{lane}", home.shard, home.acquired)
+        RowKey::Data { prefix, key } => format!("{:?}@{:?} {}", prefix.shard, prefix.acquired, text(key)),
+        RowKey::Session { prefix, client, lane } => {
+            format!("{:?}@{:?} session {client}/{lane}", prefix.shard, prefix.acquired)
         }
-        RowKey::Change { home, number } => format!("{:?}@{:?} change {number}", home.shard, home.acquired),
+        RowKey::Change { prefix, number } => {
+            format!("{:?}@{:?} change {number}", prefix.shard, prefix.acquired)
+        }
         other => format!("{other:?}"),
     }
 }

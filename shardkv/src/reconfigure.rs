@@ -1,4 +1,5 @@
-//! Configurations: adopted one by one, and compared shard by shard.
+//! Reconfiguration: the group adopts the controller's configurations one by one, and each shard compares its owner
+//! in consecutive configurations to start, or to roll back, a move.
 
 use std::sync::Arc;
 
@@ -134,7 +135,7 @@ impl ShardKv {
     /// Everything up to here is processed by every shard, and nothing is owed.
     pub(crate) fn settled(&self) -> ConfigNum {
         let moves = self.moving.iter().map(|shard| self.at(*shard).previous());
-        let debts = self.debts.keys().map(|(config, _)| config.previous());
-        moves.chain(debts).min().unwrap_or(self.config()).min(self.config())
+        let deletes = self.pending_source_gcs.keys().map(|(config, _)| config.previous());
+        moves.chain(deletes).min().unwrap_or(self.config()).min(self.config())
     }
 }
