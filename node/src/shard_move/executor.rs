@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_cloud_migration::{Restoring, restoring};
-use flotilla_env::failpoints::mark;
+use flotilla_env::failpoints::probe;
 use flotilla_proto::ctrl_v1::{Code as CtrlCode, Directory, Report, ShardConfig};
 use flotilla_proto::kv_v1::{Chunk, TransferAnswer, TransferCursor, TransferPhase};
 use flotilla_raft_store::{Group, ReplicaId};
@@ -107,11 +107,11 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
 
     fn mark(&self, action: &Action, outcome: &Outcome) -> Option<&'static str> {
         match (action, outcome) {
-            (Action::FetchConfig { .. }, Outcome::Config(Some(_))) => Some(mark::MOVE_ADOPTED),
+            (Action::FetchConfig { .. }, Outcome::Config(Some(_))) => Some(probe::MOVE_ADOPTED),
             (Action::Pull { cursor, .. }, Outcome::Transfer(TransferAnswer::Chunk(chunk))) => {
                 Some(step(cursor, chunk))
             }
-            (Action::DeleteAtSource { .. }, Outcome::SourceDeleted) => Some(mark::MOVE_ACKNOWLEDGED),
+            (Action::DeleteAtSource { .. }, Outcome::SourceDeleted) => Some(probe::MOVE_ACKNOWLEDGED),
             _ => None,
         }
     }
@@ -143,10 +143,10 @@ impl ActionExecutor<ShardKv> for ShardKvExecutor {
 // The step of a move that a chunk is.
 fn step(cursor: &TransferCursor, chunk: &Chunk) -> &'static str {
     match cursor.phase() {
-        _ if chunk.last.is_some() => mark::MOVE_INSTALLED,
-        TransferPhase::Delta => mark::MOVE_DELTA,
-        TransferPhase::Rows if cursor.key.is_empty() => mark::MOVE_FIRST_CHUNK,
-        TransferPhase::Rows | TransferPhase::Sessions => mark::MOVE_MID_COPY,
+        _ if chunk.last.is_some() => probe::MOVE_INSTALLED,
+        TransferPhase::Delta => probe::MOVE_DELTA,
+        TransferPhase::Rows if cursor.key.is_empty() => probe::MOVE_FIRST_CHUNK,
+        TransferPhase::Rows | TransferPhase::Sessions => probe::MOVE_MID_COPY,
     }
 }
 

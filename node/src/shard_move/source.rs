@@ -1,7 +1,7 @@
 //! The source group's side of a move: serves `GetShardsData` and `DeleteShardsData`.
 
 use flotilla_env::Environment;
-use flotilla_env::failpoints::mark;
+use flotilla_env::failpoints::probe;
 use flotilla_proto::kv_v1::{
     Code, Command, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest,
     GetShardsDataResponse, Reply, TransferAnswer, TransferPhase, command,
@@ -72,7 +72,7 @@ impl MoveSource {
                 }
             }
             Ok(TransferAnswer::OutDated) => {
-                self.env.faults.seen(mark::STALE_CONFIG_REFUSED);
+                self.env.faults.seen(probe::STALE_CONFIG_REFUSED);
                 refused(Code::OutDated, "the move is over here")
             }
             Ok(TransferAnswer::NotReady) => refused(Code::NotReady, "not at that configuration yet"),
@@ -99,7 +99,7 @@ impl MoveSource {
             cursor: request.cursor.clone(),
             now_ms: group.stamp().await,
         };
-        commit(group, command::Kind::Seal(seal)).await.inspect(|()| self.env.faults.seen(mark::MOVE_SEALED))
+        commit(group, command::Kind::Seal(seal)).await.inspect(|()| self.env.faults.seen(probe::MOVE_SEALED))
     }
 
     /// Deletes a shard that the target has installed. Idempotent.
@@ -115,7 +115,7 @@ impl MoveSource {
         let at = command::AtConfig { shard: request.shard, config: request.config };
         match commit(&group, command::Kind::DeleteShards(at)).await {
             Ok(()) => {
-                self.env.faults.seen(mark::MOVE_DELETED);
+                self.env.faults.seen(probe::MOVE_DELETED);
                 DeleteShardsDataResponse { code: Code::Ok.into(), hint: None, message: String::new() }
             }
             Err(reply) => {
@@ -130,7 +130,7 @@ async fn commit(group: &Group<ShardKv>, kind: command::Kind) -> Result<(), Reply
     let reply = match response {
         Ok(response) => response
             .reply
-            .unwrap_or_else(|| Reply::refused(Code::Timeout, "the state machine returned no reply")),
+            .unwrap_or_else(|| Reply::refused(Code::Unspecified, "the state machine returned no reply")),
         Err(error) => propose_refusal(group.id().gid, error),
     };
     if reply.code() == Code::Ok { Ok(()) } else { Err(reply) }

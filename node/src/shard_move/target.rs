@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_env::Environment;
-use flotilla_env::failpoints::site;
+use flotilla_env::failpoints::failpoint;
 use flotilla_proto::ctrl_v1::ShardConfig;
 use flotilla_proto::kv_v1::{
     Chunk, Code, DeleteShardsDataRequest, GetShardsDataRequest, GetShardsDataResponse, ShardPhase,
@@ -149,7 +149,7 @@ impl MoveTarget {
             leader: cursor.phase() == TransferPhase::Delta,
             cursor: Some(cursor),
             seal,
-            bytes_max: self.env.faults.choose(site::TINY_TRANSFER_CHUNK, chunk_bytes, 1),
+            bytes_max: self.env.faults.choose(failpoint::TINY_TRANSFER_CHUNK, chunk_bytes, 1),
             chunks_max: 1,
         }
     }
@@ -218,7 +218,7 @@ impl MoveTarget {
         let cursor = next_base_cursor(chunk)?;
         let is_idle = self.with_state(ShardId(chunk.shard), |state| state.duty_cycle.is_idle());
         let is_alone = self.moves.limiter.slots_in_use() <= 1;
-        (is_idle && is_alone || self.env.faults.fires(site::HASTY_MOVE)).then_some(cursor)
+        (is_idle && is_alone || self.env.faults.fires(failpoint::HASTY_MOVE)).then_some(cursor)
     }
 
     /// Called when a chunk has been proposed. If it is the final one, lets the shard's writes queue behind it.
@@ -260,7 +260,7 @@ impl MoveTarget {
         }
         let request = DeleteShardsDataRequest { gid: from.get(), shard: shard.get(), config: config.get() };
         let answer = self.peers.ask(from, config.previous(), |peer| peer.delete_shards_data(request)).await?;
-        match known_code(from, answer.code)? {
+        match answer.code() {
             Code::Ok => Ok(Outcome::SourceDeleted),
             code => Err(Failure(format!("group {from} answered {code:?}: {}", answer.message))),
         }
@@ -290,13 +290,9 @@ fn next_base_cursor(chunk: &Chunk) -> Option<TransferCursor> {
     chunk.next.clone().filter(|next| next.phase() != TransferPhase::Delta)
 }
 
-fn known_code(from: GroupId, code: i32) -> Result<Code, Failure> {
-    Code::try_from(code).map_err(|_| Failure(format!("group {from} answered with the unknown code {code}")))
-}
-
 /// Returns the chunk in `response`, or `None` if the source is past the move.
 fn decode_chunk(from: GroupId, response: GetShardsDataResponse) -> Result<Option<Chunk>, Failure> {
-    match known_code(from, response.code)? {
+    match response.code() {
         Code::Ok => {}
         Code::OutDated => return Ok(None),
         Code::NotReady => return Err(Failure(format!("group {from} is not ready: {}", response.message))),

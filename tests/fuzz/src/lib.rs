@@ -24,9 +24,6 @@
 //! Beside not panicking, a decoder must give what encodes to what decodes to it again: a value that changes on its way
 //! through two processes of one version would make replicas differ.
 
-// Each user of this folder uses a part of what it includes from elsewhere.
-#![allow(dead_code)]
-
 mod choices;
 pub mod ctrler;
 pub mod cursor;
