@@ -128,9 +128,6 @@ pub(crate) fn entry(entry: &Entry) -> pb::Entry {
 
 pub(crate) fn entry_from(entry: pb::Entry) -> Result<Entry, Malformed> {
     let log_id = log_id_from(&need(entry.log_id, "an entry's log id")?);
-    if entry.held_table.is_some() {
-        return Err(Malformed(format!("the table of entry {} is not here", log_id.index)));
-    }
     let payload = match need(entry.payload, "an entry's payload")? {
         pb::entry::Payload::Blank(_) => Payload::Blank,
         pb::entry::Payload::Commands(batch) => Payload::Normal(Commands { batch, table: entry.table }),

@@ -14,7 +14,7 @@ use crate::data::rocks::RocksData;
 use crate::files::{Files, SystemFiles};
 use crate::log::engine::LogEngine;
 use crate::log::rocks::RocksLog;
-use crate::log::tables::{TablesPlace, Way};
+use crate::log::tables::TablesPlace;
 
 /// Everything that a node keeps.
 pub trait Disk: Send + Sync + 'static {
@@ -30,11 +30,6 @@ pub trait Disk: Send + Sync + 'static {
     /// A table is about to be appended to the log: gives the same, and may have written it meanwhile, so that the log's writer need not.
     fn stage_table(&self, table: Bytes) -> Bytes {
         table
-    }
-
-    /// The same, but slower, so that the log's own writes hardly wait for it.
-    fn stage_table_gently(&self, table: Bytes) -> Bytes {
-        self.stage_table(table)
     }
 
     /// The small files beside the databases (identity, mark, `CURRENT`), and the files that databases are made of when
@@ -97,10 +92,6 @@ impl Disk for RocksDisk {
     }
 
     fn stage_table(&self, table: Bytes) -> Bytes {
-        self.tables.stage(table, Way::AtOnce)
-    }
-
-    fn stage_table_gently(&self, table: Bytes) -> Bytes {
-        self.tables.stage(table, Way::Gentle)
+        self.tables.stage(table)
     }
 }

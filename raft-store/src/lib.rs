@@ -23,7 +23,6 @@
 //!
 //! Absent on purpose: leases (a read always asks a majority), snapshots in memory, a WAL of our own.
 
-mod background;
 mod blocking;
 mod convert;
 mod data;
@@ -39,7 +38,6 @@ mod ids;
 mod log;
 mod net;
 mod obsolete;
-mod processors;
 mod raft_types;
 mod rocks;
 mod runtime;

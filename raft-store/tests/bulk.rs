@@ -10,7 +10,6 @@ use common::disk::HookedDisk;
 use common::machine::{APPEND, Answer, Command, FILL, FILL_ROW_BYTES, FILLED, Kv, PUT, Query, command};
 use common::{CLUSTER, Cluster, Node, PATIENCE, crash_image, eventually, replica, single};
 use flotilla_env::Environment;
-use flotilla_env::failpoints::{mark, site};
 use flotilla_raft_store::{Group, GroupLimits, GroupOptions, ProposeError, ReadError, Store, StoreOptions};
 use flotilla_types::NodeId;
 
@@ -105,46 +104,6 @@ async fn a_replica_whose_log_lags_behind_the_commit_writes_them_once_too() {
     cluster.caught_up(slow, leader).await;
     assert_eq!(count(&cluster.nodes[&slow], "a/").expect("reads"), Answer::Count(ROWS));
     assert_one_shared_table(&cluster.dir(slow));
-    cluster.stop().await;
-}
-
-fn came_ahead(node: &Node) -> u64 {
-    node.env.faults.probes().get(mark::TABLE_CAME_AHEAD).copied().unwrap_or(0)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn tables_go_ahead_of_their_entries_and_nothing_rests_on_it() {
-    const TABLES: usize = 12;
-    let mut cluster = Cluster::start(3, limits()).await;
-    cluster.propose(command(PUT, "before", "1")).await;
-    let leader = cluster.leader().await.n;
-    let (forgetful, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let fill_all = async |cluster: &Cluster, prefix| {
-        for number in 0..TABLES {
-            let rows = fill(&format!("{prefix}{number:02}"), ROWS);
-            cluster.nodes[&leader].group.propose_rows_gently(rows).await.expect("applied");
-        }
-    };
-    fill_all(&cluster, "a").await;
-    for n in [forgetful, other] {
-        cluster.caught_up(n, leader).await;
-        assert!(came_ahead(&cluster.nodes[&n]) > 0, "node {n} got every table with its entry");
-    }
-    // No commit without the one that forgets what it holds.
-    cluster.kill(other).await;
-    let faults = cluster.nodes[&forgetful].env.faults.clone();
-    faults.favour(site::FORGOTTEN_TABLE);
-    fill_all(&cluster, "c").await;
-    assert!(faults.fired().contains_key(site::FORGOTTEN_TABLE));
-    cluster.start_node(other).await;
-    for n in 1..=3 {
-        cluster.caught_up(n, leader).await;
-        for prefix in ["a", "c"] {
-            let rows = cluster.nodes[&n].group.read_local_gently(Query::Count(prefix)).await;
-            assert_eq!(rows.expect("reads"), Answer::Count(TABLES * ROWS), "{prefix} on node {n}");
-        }
-        eventually("only the log's tables are left", || tables(&cluster.dir(n)).len() == 2 * TABLES).await;
-    }
     cluster.stop().await;
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flotilla_cloud_migration::{Record, Restoring};
 use flotilla_types::engine::prefix_end;
-use flotilla_types::{Bytes, ConfigNum, EngineError, Reader, ShardConfig, StateMachine, Txn, Wire};
+use flotilla_types::{Bytes, ConfigNum, EngineError, Hints, Reader, ShardConfig, StateMachine, Txn, Wire};
 
 use crate::api::command::Bootstrap;
 use crate::api::{Answer, Command, Directory, GroupRecord, GroupState, NodeRecord, Query, Response};
@@ -99,6 +99,8 @@ impl ShardCtrler {
         self.present().filter(|group| group.state() == GroupState::Live)
     }
 }
+
+impl Hints<Command, Query> for ShardCtrler {}
 
 impl StateMachine for ShardCtrler {
     type Options = Options;

@@ -75,21 +75,6 @@ impl ShardKv {
         Ok(done())
     }
 
-    // Reads what installing a chunk will read.
-    pub(crate) fn prefetch_chunk(&self, rows: &dyn Reader, chunk: &Chunk) -> Result<(), EngineError> {
-        let prefix = ShardPrefix { shard: ShardId(chunk.shard), acquired: ConfigNum(chunk.config) };
-        if ends_rows(chunk) {
-            rows.look(&prefix.key(Table::Data, &[]), &mut |_| {})?;
-        }
-        check(chunk, self.options.shards).unwrap_or_default().iter().try_for_each(|checked| match checked {
-            CheckedRow::Fresh(..) => Ok(()),
-            CheckedRow::Data(key, _) => rows.look(&prefix.key(Table::Data, &[key]), &mut |_| {}),
-            CheckedRow::Session(lane, _) => {
-                rows.look(&prefix.session_key(lane.client, lane.lane), &mut |_| {})
-            }
-        })
-    }
-
     // The move this chunk continues, if the shard stands exactly there.
     pub(crate) fn pulling_at(
         &self,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flotilla_types::engine::prefix_end;
 use flotilla_types::state_machine::Bulk;
 use flotilla_types::{
-    ConfigNum, EngineError, GroupId, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire,
+    ConfigNum, EngineError, GroupId, Hints, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire,
 };
 
 use crate::actions::{Action, Outcome};
@@ -202,39 +202,9 @@ impl StateMachine for ShardKv {
         Ok(Response { reply: Some(reply) })
     }
 
-    fn end_round(&mut self, rows: &mut Txn<'_>) {
+    fn finish_batch(&mut self, rows: &mut Txn<'_>) {
         for shard in std::mem::take(&mut self.written) {
             write_state(rows, shard, self.state(shard));
-        }
-    }
-
-    // Only a batch can hold another.
-    fn is_flat(command: &Command) -> bool {
-        let is_single = |op: &Op| !matches!(op.kind, Some(OpKind::Batch(_)));
-        matches!(&command.kind, Some(Kind::Write(write)) if write.op.as_ref().is_some_and(is_single))
-    }
-
-    fn part(&self, command: &Command, bytes_min: usize) -> Option<Bulk<Command>> {
-        self.parted(command, bytes_min)
-    }
-
-    fn is_parted(command: &Command) -> bool {
-        Self::is_bulk(command)
-    }
-
-    // Not the steps of a move: all writers of its shard may be waiting for one.
-    fn may_linger(command: &Command) -> bool {
-        matches!(&command.kind, Some(Kind::Write(_)))
-    }
-
-    fn is_heavy(command: &Command) -> bool {
-        matches!(&command.kind, Some(Kind::InsertShards(chunk)) if crate::install::is_heavy(chunk))
-    }
-
-    fn prefetch(&self, rows: &dyn Reader, command: &Command) -> Result<(), EngineError> {
-        match &command.kind {
-            Some(Kind::InsertShards(chunk)) => self.prefetch_chunk(rows, chunk),
-            _ => Ok(()),
         }
     }
 
@@ -261,7 +231,48 @@ impl StateMachine for ShardKv {
         }
     }
 
-    fn is_brief(&self, query: &Query) -> bool {
+    fn actions(&self) -> Vec<Action> {
+        self.wanted()
+    }
+
+    fn resolve(&self, action: &Action, outcome: Outcome) -> Option<Command> {
+        self.resolved(action, outcome).map(|kind| Command { kind: Some(kind) })
+    }
+
+    fn gc_epoch(&self) -> u64 {
+        self.group.deaths
+    }
+
+    fn garbage(&self, rows: &dyn Reader) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
+        self.dead_prefixes(rows)
+    }
+}
+
+impl Hints<Command, Query> for ShardKv {
+    // Only a batch can hold another.
+    fn skip_decode_check(command: &Command) -> bool {
+        let is_single = |op: &Op| !matches!(op.kind, Some(OpKind::Batch(_)));
+        matches!(&command.kind, Some(Kind::Write(write)) if write.op.as_ref().is_some_and(is_single))
+    }
+
+    // Not the steps of a move: all writers of its shard may be waiting for one.
+    fn may_linger(command: &Command) -> bool {
+        matches!(&command.kind, Some(Kind::Write(_)))
+    }
+
+    fn may_block(command: &Command) -> bool {
+        matches!(&command.kind, Some(Kind::InsertShards(chunk)) if crate::install::is_heavy(chunk))
+    }
+
+    fn split_sideloaded(&self, command: &Command, bytes_min: usize) -> Option<Bulk<Command>> {
+        self.parted(command, bytes_min)
+    }
+
+    fn is_sideloaded(command: &Command) -> bool {
+        Self::is_bulk(command)
+    }
+
+    fn is_point_read(&self, query: &Query) -> bool {
         match query {
             Query::Get { .. } | Query::RefusalAhead(_) | Query::Freeze(_) | Query::Status => true,
             Query::Transfer { shard, config, cursor: Some(cursor), .. } => {
@@ -271,28 +282,12 @@ impl StateMachine for ShardKv {
         }
     }
 
-    fn is_survey(query: &Query) -> bool {
+    fn is_bulk_scan(query: &Query) -> bool {
         matches!(query, Query::Transfer { .. } | Query::Digest)
     }
 
-    fn actions(&self) -> Vec<Action> {
-        self.wanted()
-    }
-
-    fn resolve(&self, action: &Action, outcome: Outcome) -> Option<Command> {
-        self.resolved(action, outcome).map(|kind| Command { kind: Some(kind) })
-    }
-
-    fn is_loading(&self) -> bool {
+    fn is_bulk_loading(&self) -> bool {
         self.is_restoring()
-    }
-
-    fn garbage_mark(&self) -> u64 {
-        self.group.deaths
-    }
-
-    fn garbage(&self, rows: &dyn Reader) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        self.dead_prefixes(rows)
     }
 }
 

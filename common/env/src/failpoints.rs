@@ -37,8 +37,6 @@ pub mod failpoint {
         TINY_TRANSFER_CHUNK = "tiny_transfer_chunk";
         /// A move pipelines the chunks of its base copy although there is client traffic.
         HASTY_MOVE = "hasty_move";
-        /// A follower lets go of a table that came ahead before its entry is there.
-        FORGOTTEN_TABLE = "forgotten_table";
         /// A log entry takes one proposal only.
         TINY_ENTRY = "tiny_entry";
         /// A read of the log for a follower returns one entry.
@@ -93,8 +91,6 @@ pub mod probe {
         SNAPSHOT_INSTALLED = "snapshot_installed";
         /// A replica applied an entry whose rows came as a table.
         TABLE_TAKEN = "table_taken";
-        /// A follower had the table of an entry before that came.
-        TABLE_CAME_AHEAD = "table_came_ahead";
         /// The log was purged.
         LOG_PURGED = "log_purged";
         /// The voters of a group were changed.

@@ -1,4 +1,4 @@
-//! The StateMachine: state in, actions out, commands back.
+//! The replicated state machine: commands change the state, and the state determines which I/O is due.
 //!
 //! ```text
 //!                propose                 every replica
@@ -9,141 +9,138 @@
 //!   resolve <--- outcome <--- I/O by the leader <--- actions
 //! ```
 //!
-//! Work that needs I/O is not *emitted* by `apply` (an emitted effect would run on every replica and die with
-//! the leader that held it); it is *derived* from state by [`StateMachine::actions`], so the next leader finds it
-//! again. The leader's reconciler performs it and proposes what [`StateMachine::resolve`] answers.
+//! `apply` never emits I/O: an emitted effect would run on every replica and be lost with the leader that
+//! held it. [`StateMachine::actions`] derives the I/O from the state instead, so the next leader finds it
+//! again. The leader's reconciler performs it and proposes the command that [`StateMachine::resolve`] returns.
 //!
-//! Laws of use:
-//! * `apply` is deterministic: same state and command, same rows and response, on every replica.
-//! * A command holds only what the software of every replica knows: one that finds more in it stops.
-//! * A refusal is a value in the response. `Err` means that the storage failed; the replica stops.
-//! * `&self` mirrors what the rows hold: `open` over the rows that a round wrote, `end_round` last, gives an equal machine.
-//! * The machine is cheap to clone: it is cloned once a round, so that readers keep the one they have.
+//! [`StateMachine`] is what correctness needs. [`Hints`] holds the optional performance hooks.
 
 use std::fmt::Debug;
+
+use bytes::Bytes;
 
 use crate::engine::{EngineError, Reader, Row};
 use crate::txn::Txn;
 use crate::wire::Wire;
 
-/// A command that brings many new rows. They travel beside it, as the table that engines keep: a replica's log and its rows share one file
-/// then, and no replica sorts, packs or merges them again.
-///
-/// They reach the disk by themselves. After a crash they may be there while the effects of the command, and of others before it, are lost
-/// and come again: nothing that reads rows may be misled by that.
-pub struct Bulk<C> {
-    /// The command without them. When it is applied it takes them ([`Txn::take_bulk`]), or leaves them.
-    pub command: C,
-    /// The rows, by ascending key. None of the keys may have been written, or deleted, before they are taken.
-    pub rows: Vec<Row>,
-}
-
 /// What a Raft group replicates.
-pub trait StateMachine: Clone + Send + Sync + 'static {
-    /// What a machine must know before its first row: the same on every replica.
+///
+/// An implementation must keep these rules, or replicas diverge:
+///
+/// 1. `apply` is deterministic: the same state and command give the same writes and response on every replica.
+/// 2. A refusal is a value in the response. `Err` means that the storage failed, and it stops the replica.
+/// 3. `self` mirrors the stored data: after `finish_batch`, `open` returns an equal state machine.
+/// 4. A command holds only fields that every replica knows. A replica that finds an unknown field stops.
+///
+/// Cloning must be cheap. The replica clones the state machine once per apply batch, so that readers keep
+/// the version they hold.
+pub trait StateMachine:
+    Hints<<Self as StateMachine>::Command, <Self as StateMachine>::Query> + Clone + Send + Sync + 'static
+{
+    /// Settings that `open` needs. They must be the same on every replica.
     type Options: Clone + Send + Sync + 'static;
     /// What goes through the log.
     type Command: Wire + Clone + Debug + Send + Sync + 'static;
-    /// What applying a command answers.
+    /// The result of applying a command.
     type Response: Wire + Clone + Debug + Send + Sync + 'static;
-    /// What can be asked without touching the log.
+    /// A read, which does not go through the log.
     type Query: Send + 'static;
-    /// What a query answers.
+    /// The result of a query.
     type Answer: Send + 'static;
-    /// One piece of I/O that the present state calls for. Equal actions are the same piece of work.
+    /// One unit of I/O that the current state calls for. Equal actions are the same work.
     type Action: Clone + Debug + PartialEq + Send + Sync + 'static;
-    /// What performing an action gave.
+    /// The result of performing an action.
     type Outcome: Send + 'static;
 
-    /// Builds the machine from its rows (none, for a new replica).
+    /// Builds the state machine from its stored data, which is empty for a new replica.
     fn open(options: &Self::Options, rows: &dyn Reader) -> Result<Self, EngineError>;
 
-    /// Applies one command: changes `self` and the rows together.
+    /// Applies one command, changing `self` and the stored data together.
     fn apply(&mut self, rows: &mut Txn<'_>, command: Self::Command) -> Result<Self::Response, EngineError>;
 
-    /// Writes the rows that `apply` has put off since the last round: those that nearly every command changes. The rows of a round are not
-    /// whole before.
-    fn end_round(&mut self, rows: &mut Txn<'_>) {
-        let _ = rows;
+    /// Ends an apply batch. Writes the keys that `apply` deferred because nearly every command changes them.
+    fn finish_batch(&mut self, _rows: &mut Txn<'_>) {}
+
+    /// Answers a query from `self` and a view of the data at the same applied index.
+    fn query(&self, rows: &dyn Reader, query: Self::Query) -> Result<Self::Answer, EngineError>;
+
+    /// Returns the I/O that the current state calls for, in the order in which it should start.
+    fn actions(&self) -> Vec<Self::Action>;
+
+    /// Returns the command that records the `outcome` of `action`, or `None` if there is nothing to record.
+    fn resolve(&self, action: &Self::Action, outcome: Self::Outcome) -> Option<Self::Command>;
+
+    /// Returns the key ranges `start <= key < end` that no live state refers to.
+    ///
+    /// Each replica deletes them on its own, off the write path. Deleting them must change no answer and no
+    /// digest. After an interrupted deletion, the next call must report what is left.
+    fn garbage(&self, _rows: &dyn Reader) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
+        Ok(Vec::new())
     }
 
-    /// Whether a command nests no deeper than its types do, so that what is encoded surely decodes. Any other is decoded once before it
-    /// goes into the log.
-    fn is_flat(command: &Self::Command) -> bool {
-        let _ = command;
+    /// Returns a number that changes whenever [`StateMachine::garbage`] may have new ranges to report.
+    fn gc_epoch(&self) -> u64 {
+        0
+    }
+}
+
+/// Performance hints of a [`StateMachine`]. Every default is correct, so `impl Hints<C, Q> for M {}` will do.
+pub trait Hints<Command, Query> {
+    /// Whether `command` is certain to decode, because it contains no recursive message. The leader
+    /// test-decodes all other commands before it proposes them.
+    fn skip_decode_check(_command: &Command) -> bool {
         false
     }
 
-    /// Whether a busy group may hold a command for a few milliseconds, so that others share its entry. Any other goes at once, and takes
-    /// those along that are held.
-    fn may_linger(command: &Self::Command) -> bool {
-        let _ = command;
+    /// Whether a busy leader may delay `command` by a few milliseconds, so that more commands share its log
+    /// entry. Any other command is proposed at once, together with those that are waiting.
+    fn may_linger(_command: &Command) -> bool {
         false
     }
 
-    /// Parts a command from the rows that it brings, if they have at least so many bytes.
-    fn part(&self, command: &Self::Command, bytes_min: usize) -> Option<Bulk<Self::Command>> {
-        let _ = (command, bytes_min);
+    /// Whether applying `command` may block on many disk reads. If so, the replica moves other tasks off its
+    /// thread first.
+    fn may_block(_command: &Command) -> bool {
+        false
+    }
+
+    /// Splits a command's bulk key-value pairs off for sideloading as an SST. Returns `None` if they total
+    /// less than `bytes_min` bytes. Implement it together with [`Hints::is_sideloaded`].
+    fn split_sideloaded(&self, _command: &Command, _bytes_min: usize) -> Option<Bulk<Command>> {
         None
     }
 
-    /// Whether a command has been parted from its rows. It means nothing without them, so nobody else may propose it.
-    fn is_parted(command: &Self::Command) -> bool {
-        let _ = command;
+    /// Whether `command` came from [`Hints::split_sideloaded`]. Such a command is refused without its SST.
+    fn is_sideloaded(_command: &Command) -> bool {
         false
     }
 
-    /// Whether applying a command may wait for the disk many times. Other tasks do not wait for it then.
-    fn is_heavy(command: &Self::Command) -> bool {
-        let _ = command;
+    /// Whether `query` needs only `self` and a few point lookups. It then runs without an engine snapshot,
+    /// and apply waits for it.
+    fn is_point_read(&self, _query: &Query) -> bool {
         false
     }
 
-    /// Reads the rows that applying a heavy command will read, so that they are in memory then. They may change meanwhile.
-    fn prefetch(&self, rows: &dyn Reader, command: &Self::Command) -> Result<(), EngineError> {
-        let _ = (rows, command);
-        Ok(())
-    }
-
-    /// Answers a query from `self` and a view of the rows of the same moment.
-    fn query(&self, rows: &dyn Reader, query: Self::Query) -> Result<Self::Answer, EngineError>;
-
-    /// Whether a query is answered from the machine and a few single rows: then nothing is applied while it is answered, and no
-    /// snapshot of the rows is taken for it.
-    fn is_brief(&self, query: &Self::Query) -> bool {
-        let _ = query;
+    /// Whether `query`, unless it is a point read, scans much data once. It then bypasses the block cache and
+    /// may block on the disk without delaying other tasks.
+    fn is_bulk_scan(_query: &Query) -> bool {
         false
     }
 
-    /// Whether a query that is not brief reads many rows that nobody needs again soon. They drive nothing else out of memory then, and whoever asks may wait
-    /// for the disk without holding up others.
-    fn is_survey(query: &Self::Query) -> bool {
-        let _ = query;
+    /// Whether data is being bulk-loaded that no client can read yet. The engine then defers compaction.
+    fn is_bulk_loading(&self) -> bool {
         false
     }
+}
 
-    /// What the present state calls for, in the order it should be started.
-    fn actions(&self) -> Vec<Self::Action>;
-
-    /// The command to propose now that `action` gave `outcome`; none if there is nothing to record.
-    fn resolve(&self, action: &Self::Action, outcome: Self::Outcome) -> Option<Self::Command>;
-
-    /// Whether rows come in bulk and no client can read them yet. The store below then puts off what only readers need; no answer
-    /// depends on it.
-    fn is_loading(&self) -> bool {
-        false
-    }
-
-    /// Changes whenever rows may have become garbage; the replica then asks [`StateMachine::garbage`].
-    fn garbage_mark(&self) -> u64 {
-        0
-    }
-
-    /// Local housekeeping outside the replicated state: ranges `start <= key < end` of rows that belong to nothing
-    /// alive, found by looking at the rows themselves. Each replica sweeps them piecemeal, off the write path; sweeping
-    /// changes no answer and no digest, and an interrupted sweep is simply found again.
-    fn garbage(&self, rows: &dyn Reader) -> Result<Vec<(bytes::Bytes, bytes::Bytes)>, EngineError> {
-        let _ = rows;
-        Ok(Vec::new())
-    }
+/// A command whose new key-value pairs travel beside it as an SST. The log and the data database of each
+/// replica share that file, so no replica sorts, compresses or compacts the pairs again.
+///
+/// The SST becomes durable on its own. After a crash its pairs may be present while the effects of the
+/// command, and of earlier commands, are lost and applied again. Readers must tolerate that.
+pub struct Bulk<C> {
+    /// The command without the pairs. Applying it accepts them with [`Txn::take_bulk`], or ignores them.
+    pub command: C,
+    /// The pairs in ascending key order. None of the keys may have been written or deleted before.
+    pub rows: Vec<Row>,
 }

@@ -18,7 +18,7 @@ pub struct Txn<'a> {
     bulk: Bulk,
 }
 
-/// Whether rows came beside the command that is being applied ([`crate::machine::Bulk`]).
+/// Whether rows came beside the command that is being applied ([`crate::state_machine::Bulk`]).
 #[derive(Clone, PartialEq, Eq, Default)]
 enum Bulk {
     #[default]

@@ -7,7 +7,7 @@ use flotilla_env::Environment;
 use flotilla_raft_store::{Group, GroupOptions, Peer, ReplicaId, Role, Store, StoreOptions};
 use flotilla_types::engine::Reader;
 use flotilla_types::{
-    ClusterId, ConfigNum, EngineError, GroupId, MemberId, NodeId, StateMachine, Txn, Wire, WireError,
+    ClusterId, ConfigNum, EngineError, GroupId, Hints, MemberId, NodeId, StateMachine, Txn, Wire, WireError,
 };
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -42,6 +42,8 @@ impl Wire for Command {
         Ok(if number == END { Self::End } else { Self::Step(number) })
     }
 }
+
+impl Hints<Command, ()> for Counter {}
 
 impl StateMachine for Counter {
     type Options = ();

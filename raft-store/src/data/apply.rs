@@ -122,14 +122,14 @@ impl<M: StateMachine> Replica<M> {
             applied.last = Some(entry.log_id);
             answers.extend(responder.map(|responder| (responder, responses)));
         }
-        machine.end_round(&mut txn);
+        machine.finish_batch(&mut txn);
         let mut batch = txn.into_batch();
         drop(rows);
         check_keys(&batch)?;
         applied.put(&mut batch);
         let next = crate::log::replica::next(&applied.last);
-        let mark = machine.garbage_mark();
-        before.db.engine.set_loading(machine.is_loading());
+        let mark = machine.gc_epoch();
+        before.db.engine.set_loading(machine.is_bulk_loading());
         if let Some((table, prefix, log_key)) = table {
             // Before the rest, and not while readers wait: nobody reads these rows yet.
             before.db.engine.take_table(&table, prefix, &log_key)?;
@@ -173,7 +173,7 @@ fn apply_commands<M: StateMachine>(
     let mut responses = Vec::with_capacity(batch.commands.len());
     for command in batch.commands {
         let command = decode_whole(command)?;
-        responses.push(match M::is_heavy(&command) {
+        responses.push(match M::may_block(&command) {
             true => blocking(|| machine.apply(txn, command))?,
             false => machine.apply(txn, command)?,
         });

@@ -21,11 +21,6 @@ pub trait DataEngine: Engine {
         self.snapshot()
     }
 
-    /// The same for whoever reads beforehand what a command will replace: applying it finds those rows quickly.
-    fn prefetcher(&self) -> Box<dyn Reader + '_> {
-        self.latest()
-    }
-
     /// Does what a snapshot would have to do first, so that it will be quick.
     fn prepare_snapshot(&self) {}
 
@@ -34,7 +29,7 @@ pub trait DataEngine: Engine {
         self.snapshot()
     }
 
-    /// Says whether rows come in bulk and no client can read them yet ([`flotilla_types::StateMachine::is_loading`]).
+    /// Says whether rows come in bulk and no client can read them yet ([`flotilla_types::Hints::is_bulk_loading`]).
     fn set_loading(&self, _loading: bool) {}
 
     /// Lets rows vanish from ranges that are garbage by what was written so far, where that is cheaper than deleting them. Nobody who sees

@@ -26,7 +26,6 @@ pub(crate) mod engine;
 mod incoming;
 pub(crate) mod memory;
 pub(crate) mod pin;
-mod prefetched;
 mod reader;
 pub(crate) mod recent;
 pub(crate) mod reclaim;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   write --> recent rows (a hash map) --when there are many, or somebody needs them in order--> leaving rows --one batch--> RocksDB
-//!   get   --> recent, leaving (or those that arrived last), prefetched, RocksDB
+//!   get   --> recent, leaving (or those that arrived last), RocksDB
 //! ```
 //!
 //! Every write of a client replaces rows that were written a moment ago (a session, a key), and each version in RocksDB's write buffer
@@ -24,7 +24,6 @@ use bytes::Bytes;
 use flotilla_types::{EngineError, WriteBatch, WriteOp};
 use foldhash::fast::RandomState;
 
-use super::prefetched::Prefetched;
 use super::view::Failure;
 
 /// What a row costs besides its bytes, about.
@@ -44,7 +43,6 @@ pub(super) struct Recent {
     pub arrived: Option<Arc<RowMap>>,
     /// Why they did not arrive. Nothing more is written then.
     pub failure: Option<Failure>,
-    pub prefetched: Prefetched,
 }
 
 impl Recent {
@@ -56,21 +54,13 @@ impl Recent {
             return None;
         }
         self.leaving = Some(Arc::new(self.rows.take()));
-        self.prefetched.age();
         self.arrived.take()
     }
 
     /// The row, if it is here: none inside if it was deleted.
     pub fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
         let older = || self.leaving.as_ref().or(self.arrived.as_ref()).and_then(|older| older.get(key));
-        self.rows.get(key).or_else(older).or_else(|| self.prefetched.get(key))
-    }
-
-    /// Keeps a copy of a row that RocksDB had in that [generation](Prefetched::generation), unless it may have changed since.
-    pub fn keep(&mut self, key: &[u8], row: Option<Bytes>, generation: u64) {
-        if self.get(key).is_none() {
-            self.prefetched.keep(key, row, generation);
-        }
+        self.rows.get(key).or_else(older)
     }
 
     pub fn sound(&self) -> Result<(), EngineError> {
@@ -260,28 +250,5 @@ mod tests {
         assert!(taken <= 4, "the room doubles, so not {taken} times");
         (0..10).for_each(|_| drop(map.take()));
         assert!(map.rows.capacity() < SPARE_ROWS);
-    }
-
-    #[test]
-    fn a_row_that_changes_while_it_is_read_is_not_kept() {
-        fn write(recent: &mut Recent) {
-            recent.rows.insert("key".into(), Some("new".into()));
-        }
-        fn carry(recent: &mut Recent) {
-            recent.leave();
-            recent.leaving = None;
-        }
-        fn table(recent: &mut Recent) {
-            recent.prefetched.forget_prefix(b"k");
-        }
-        let stories: [&[fn(&mut Recent)]; 4] = [&[], &[write], &[write, carry], &[table]];
-        for (number, meanwhile) in stories.into_iter().enumerate() {
-            let mut recent = Recent::default();
-            let generation = recent.prefetched.generation();
-            meanwhile.iter().for_each(|step| step(&mut recent));
-            recent.keep(b"key", Some("old".into()), generation);
-            carry(&mut recent);
-            assert_eq!(recent.get(b"key").is_some(), meanwhile.is_empty(), "story {number}");
-        }
     }
 }

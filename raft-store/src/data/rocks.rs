@@ -236,15 +236,12 @@ impl Engine for RocksData {
             let _carrying = self.rows.carrying.lock();
             self.rows.settle_holding()?;
             let _outdated = self.rows.recent.write().arrived.take();
-            let written = self.rows.write(rocks_batch(&batch));
-            self.rows.recent.write().prefetched.forget_prefix(b"");
-            return written;
+            return self.rows.write(rocks_batch(&batch));
         }
         self.rows.incoming.sound()?;
         {
             let mut recent = self.rows.recent.write();
             recent.sound()?;
-            recent.prefetched.forget(&batch);
             self.memory.written.add(recent.rows.extend(batch));
             if recent.rows.bytes() <= *RECENT_BYTES.start() {
                 return Ok(());
@@ -257,10 +254,6 @@ impl Engine for RocksData {
 impl DataEngine for RocksData {
     fn latest(&self) -> Box<dyn Reader + '_> {
         Box::new(Latest(&self.rows))
-    }
-
-    fn prefetcher(&self) -> Box<dyn Reader + '_> {
-        Box::new(Prefetcher(Latest(&self.rows)))
     }
 
     fn prepare_snapshot(&self) {
@@ -317,8 +310,7 @@ impl DataEngine for RocksData {
         if at_once {
             self.rows.settle()?;
         }
-        self.rows.incoming.add(table, prefix.clone(), |to| self.log_tables.link(log_key, to))?;
-        self.rows.recent.write().prefetched.forget_prefix(&prefix);
+        self.rows.incoming.add(table, prefix, |to| self.log_tables.link(log_key, to))?;
         if at_once { self.rows.incoming.ingest() } else { Ok(()) }
     }
 
@@ -386,29 +378,6 @@ impl Reader for Latest<'_> {
     }
 }
 
-/// The same, and what it finds in RocksDB is at hand from then on.
-struct Prefetcher<'a>(Latest<'a>);
-
-impl Reader for Prefetcher<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let Latest(rows) = self.0;
-        let generation = {
-            let recent = rows.recent.read();
-            if let Some(row) = recent.get(key) {
-                return Ok(row.clone());
-            }
-            recent.prefetched.generation()
-        };
-        let row = rows.carried(key)?;
-        rows.recent.write().keep(key, row.clone(), generation);
-        Ok(row)
-    }
-
-    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Rows<'a> {
-        self.0.scan(start, end)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -427,7 +396,6 @@ mod tests {
         Flush,
         Loading(bool),
         Reopen,
-        Prefetch,
     }
 
     fn step() -> impl Strategy<Value = Step> {
@@ -440,7 +408,6 @@ mod tests {
             1 => Just(Step::Flush),
             1 => any::<bool>().prop_map(Step::Loading),
             1 => Just(Step::Reopen),
-            3 => Just(Step::Prefetch),
         ]
     }
 
@@ -510,7 +477,6 @@ mod tests {
                         let copy = RocksData::open_read_only(&path, &memory).unwrap();
                         holds(&*copy.snapshot(), &model);
                     }
-                    Step::Prefetch => holds(&*data.prefetcher(), &model),
                     Step::Flush => data.flush().unwrap(),
                     Step::Loading(loading) => data.set_loading(loading),
                     Step::Reopen => {
@@ -559,27 +525,6 @@ mod tests {
         data.write(deletes).unwrap();
         assert_eq!(here(5), None);
         assert_eq!(data.latest().get(&key(5)).unwrap(), None);
-    }
-
-    #[test]
-    fn prefetched_rows_are_at_hand_until_they_change() {
-        let dir = tempfile::tempdir().unwrap();
-        let memory = SharedMemory::new(1 << 20, 64 << 20);
-        let data = RocksData::open(dir.path(), &memory, &TablesPlace::default()).unwrap();
-        let copy = || data.rows.recent.read().prefetched.get(&key(1)).cloned();
-        let table = data.table(&[(key(1), "row".into())]).unwrap();
-        let range = || WriteBatch { ops: vec![WriteOp::DeleteRange { start: key(0), end: key(9) }] };
-        let changes: [&dyn Fn() -> Result<(), EngineError>; 3] =
-            [&|| data.take_table(&table, "k".into(), b""), &|| data.write(range()), &|| {
-                data.write(batch(&[(1, Some(7))], &mut Model::new()))
-            }];
-        for (number, change) in changes.into_iter().enumerate() {
-            let before = data.prefetcher().get(&key(1)).unwrap();
-            assert_eq!(copy(), Some(before.clone()), "before change {number}");
-            change().unwrap();
-            assert_eq!(copy(), None, "after change {number}");
-            assert_ne!(data.latest().get(&key(1)).unwrap(), before);
-        }
     }
 
     #[test]

@@ -128,7 +128,7 @@ pub(crate) struct Replica<M: StateMachine> {
     pub snapshot: Mutex<Option<Arc<StoredSnapshot>>>,
     /// The index after the last applied entry.
     pub applied_next: watch::Sender<u64>,
-    /// [`StateMachine::garbage_mark`] with the number of the database, so that an install wakes the sweeper too.
+    /// [`StateMachine::gc_epoch`] with the number of the database, so that an install wakes the sweeper too.
     pub garbage: watch::Sender<(u64, u64)>,
     /// How often the database has given back space since the last snapshot was begun, which may still hold the files.
     pub freed: watch::Sender<u64>,
@@ -157,7 +157,7 @@ impl<M: StateMachine> Replica<M> {
             Self::load(&options, db).map_err(|error| StoreError::engine(format!("replica {id}"), error))?;
         let snapshot = StoredSnapshot::find(&dir)?;
         let next = crate::log::replica::next(&view.applied.last);
-        let mark = view.machine.garbage_mark();
+        let mark = view.machine.gc_epoch();
         Ok(Self {
             id,
             options,
@@ -221,13 +221,6 @@ impl<M: StateMachine> Replica<M> {
         use_view(applied, &held.machine, &rows)
     }
 
-    /// Brings the rows that a command will need into memory. Commands are applied meanwhile.
-    pub fn prefetch(&self, command: &M::Command) -> Result<(), EngineError> {
-        let view = self.view.read().clone();
-        let rows = MachineRows(view.db.engine.prefetcher());
-        view.machine.prefetch(&rows, command)
-    }
-
     /// What may be swept, and the database it was found in.
     pub fn garbage(&self) -> Result<(Arc<Db>, Vec<(Bytes, Bytes)>), EngineError> {
         let held = self.hold_for_snapshot();
@@ -269,7 +262,7 @@ impl<M: StateMachine> Replica<M> {
     /// Makes `view` the present one, unless the replica was closed meanwhile.
     pub fn publish(&self, view: View<M>) -> Result<(), EngineError> {
         let next = crate::log::replica::next(&view.applied.last);
-        let mark = view.machine.garbage_mark();
+        let mark = view.machine.gc_epoch();
         let old = {
             let mut present = self.view.write();
             if self.is_closed() {

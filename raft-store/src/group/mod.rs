@@ -152,11 +152,11 @@ impl<M: StateMachine> Group<M> {
             Ok((applied, answer)) => return Ok((applied, answer?)),
             Err(query) => query,
         };
-        let is_survey = M::is_survey(&query);
+        let is_bulk_scan = M::is_bulk_scan(&query);
         let answer = |applied, machine: &M, rows: &dyn flotilla_types::Reader| {
             read::query(replica, machine, rows, query).map(|answer| (applied, answer))
         };
-        match is_survey {
+        match is_bulk_scan {
             true => blocking(|| replica.read_at(true, answer)),
             false => replica.read_at(false, answer),
         }

@@ -28,6 +28,7 @@ use crate::log::replica::{ReplicaLog, next, read_state};
 use crate::log::store::LogStore;
 use crate::net::handler::{GroupHandler, Heard};
 use crate::net::link::Links;
+use crate::net::sst_staging::Stager;
 use crate::net::voters::Voters;
 use crate::raft_types::{C, Runtime};
 use crate::store::Store;
@@ -74,8 +75,7 @@ impl<M: StateMachine> Group<M> {
             clock: env.clock.clone(),
             random: env.random.clone(),
             stop: spawner.token().child_token(),
-            held: Arc::default(),
-            spawner: spawner.clone(),
+            stager: Stager::default(),
             receiving: tokio::sync::Semaphore::new(1),
             chunk_patience: Duration::from_millis(timings.snapshot_chunk_ms_max),
             heard: Heard::default(),
@@ -129,7 +129,6 @@ fn links_of(
         followers: Arc::default(),
         voters: Arc::new(Voters::new(log)),
         laggards: Arc::default(),
-        ahead: Arc::default(),
         faults: env.faults.clone(),
     }
 }

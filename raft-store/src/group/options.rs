@@ -103,7 +103,7 @@ pub struct GroupLimits {
     /// The longest encoded command.
     pub command_bytes_max: usize,
     /// How many entries are under way before commands wait for more to join them. On a busy machine a few may wait some milliseconds
-    /// before that, too ([`StateMachine::may_linger`]).
+    /// before that, too ([`flotilla_types::Hints::may_linger`]).
     pub entries_in_flight: usize,
     /// The most proposals that wait.
     pub queue_proposals_max: usize,

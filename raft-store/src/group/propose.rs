@@ -30,7 +30,6 @@ use super::progress::{Progress, Role};
 use crate::data::state_machine::RaftStateMachineImpl;
 use crate::error::{Leader, ProposeError, describe};
 use crate::log::writer::LogWriter;
-use crate::processors;
 use crate::raft_types::{C, Commands};
 
 /// What an overloaded caller is told to wait.
@@ -44,7 +43,7 @@ struct Proposal<M: StateMachine> {
     /// What the only command brings; empty: nothing.
     table: Bytes,
     bytes: usize,
-    /// Whether all of the commands [may wait](StateMachine::may_linger) for others.
+    /// Whether all of the commands [may wait](flotilla_types::Hints::may_linger) for others.
     may_linger: bool,
     queued: Instant,
     reply: oneshot::Sender<Reply<M>>,
@@ -83,7 +82,7 @@ impl<M: StateMachine> Proposals<M> {
 
     /// Proposes commands that are to be applied one after the other, all in one entry.
     pub async fn propose(&self, commands: Vec<M::Command>) -> Reply<M> {
-        if commands.iter().any(M::is_parted) {
+        if commands.iter().any(M::is_sideloaded) {
             return Err(ProposeError::Invalid("a command without the rows that it brings".to_owned()));
         }
         self.submit(commands, Bytes::new()).await
@@ -97,7 +96,7 @@ impl<M: StateMachine> Proposals<M> {
 
     async fn submit(&self, commands: Vec<M::Command>, table: Bytes) -> Reply<M> {
         self.check_leader()?;
-        let flat = commands.iter().all(M::is_flat);
+        let flat = commands.iter().all(M::skip_decode_check);
         let may_linger = !commands.is_empty() && commands.iter().all(M::may_linger);
         let commands: Vec<Bytes> = commands.iter().map(Wire::to_bytes).collect();
         let bytes = table.len() + commands.iter().map(|command| command.len() + 8).sum::<usize>();
@@ -201,7 +200,7 @@ impl<M: StateMachine> Coalescer<M> {
             return None;
         }
         let bytes = self.waiting.iter().map(|proposal| proposal.bytes).sum();
-        linger.until(count(&self.waiting), bytes, Instant::now()).filter(|_| processors::are_busy())
+        linger.until(count(&self.waiting), bytes, Instant::now())
     }
 
     /// What is queued, up to the bounds of an entry. Proposals nobody waits for any more are dropped.

@@ -245,7 +245,7 @@ pub(crate) fn briefly<M: StateMachine>(
     replica: &Replica<M>,
     asked: M::Query,
 ) -> Result<(u64, Reply<M>), M::Query> {
-    replica.read_briefly(|applied, machine, rows| match machine.is_brief(&asked) {
+    replica.read_briefly(|applied, machine, rows| match machine.is_point_read(&asked) {
         true => Ok((applied, query(replica, machine, rows, asked))),
         false => Err(asked),
     })

@@ -28,11 +28,10 @@ const DIR: &str = "tables";
 const UNFINISHED: &str = "unfinished";
 const STAGED: &str = "staged-";
 /// Larger tables come while no client is at work, and there it is quicker if the leader and its followers write at the same time.
-pub(crate) const STAGED_BYTES_MAX: usize = 2 * 1024 * 1024;
+const STAGED_BYTES_MAX: usize = 2 * 1024 * 1024;
 const SUFFIX: &str = ".sst";
 /// Past the cache, disks take whole sectors only, from memory that begins at a multiple of their size. Few have larger ones.
 const SECTOR_BYTES: usize = 4096;
-const SLICE_BYTES: usize = 64 * SECTOR_BYTES;
 
 /// Where the tables of a node's log are: known once the log is open. Cheap to clone.
 #[derive(Clone, Default)]
@@ -76,7 +75,7 @@ impl Drop for Staged {
 
 impl TablesPlace {
     /// Writes a table that is about to be appended, and gives the same bytes. If that fails the log's writer does it, and hears why.
-    pub fn stage(&self, table: Bytes, way: Way) -> Bytes {
+    pub fn stage(&self, table: Bytes) -> Bytes {
         let dir = self.dir.lock().clone();
         if table.len() > STAGED_BYTES_MAX || self.loading.load(Ordering::Relaxed) > 0 || dir == Path::new("")
         {
@@ -85,7 +84,7 @@ impl TablesPlace {
         let staging = &self.staging;
         let path = dir.join(format!("{STAGED}{}", staging.count.fetch_add(1, Ordering::Relaxed)));
         let fsync = staging.fsync.load(Ordering::Relaxed);
-        if let Err(error) = File::create_new(&path).and_then(|_| write_file(&path, &table, way, fsync)) {
+        if let Err(error) = File::create_new(&path).and_then(|_| write_file(&path, &table, fsync)) {
             tracing::warn!(%error, "cannot write a table ahead of its entry: the log's writer tries again");
             let _ = fs::remove_file(&path);
             return table;
@@ -208,7 +207,7 @@ impl Tables {
 
     fn write_unfinished(&self, table: &[u8]) -> io::Result<PathBuf> {
         let unfinished = self.dir.join(UNFINISHED);
-        write_file(&unfinished, table, Way::AtOnce, self.fsync)?;
+        write_file(&unfinished, table, self.fsync)?;
         Ok(unfinished)
     }
 
@@ -225,21 +224,8 @@ impl Tables {
     }
 }
 
-/// How a table goes to the disk. Always past the system's cache: to fill that takes a processor longer than all else.
-#[derive(Clone, Copy)]
-pub(crate) enum Way {
-    /// In one request.
-    AtOnce,
-    /// Slice by slice: a sync of the log waits for one of them at most.
-    Gentle,
-}
-
-fn write_file(path: &Path, bytes: &[u8], way: Way, fsync: bool) -> io::Result<()> {
-    let slice_bytes = match way {
-        Way::AtOnce => usize::MAX,
-        Way::Gentle => SLICE_BYTES,
-    };
-    let file = match write_direct(path, bytes, slice_bytes) {
+fn write_file(path: &Path, bytes: &[u8], fsync: bool) -> io::Result<()> {
+    let file = match write_direct(path, bytes) {
         Ok(file) => file,
         // Not every file system can. What else may have gone wrong is met here again.
         Err(_) => {
@@ -251,8 +237,8 @@ fn write_file(path: &Path, bytes: &[u8], way: Way, fsync: bool) -> io::Result<()
     if fsync { file.sync_all() } else { Ok(()) }
 }
 
-/// Writes a file past the system's cache, so many bytes at a time. It is not synced.
-fn write_direct(path: &Path, bytes: &[u8], slice_bytes: usize) -> io::Result<File> {
+/// Writes a file with direct I/O, which costs less CPU than filling the page cache. Does not fsync it.
+fn write_direct(path: &Path, bytes: &[u8]) -> io::Result<File> {
     let mut file = File::create(path)?;
     fcntl_setfl(&file, OFlags::DIRECT)?;
     let padded = bytes.len().next_multiple_of(SECTOR_BYTES);
@@ -261,7 +247,7 @@ fn write_direct(path: &Path, bytes: &[u8], slice_bytes: usize) -> io::Result<Fil
     buffer.resize(begin, 0);
     buffer.extend_from_slice(bytes);
     buffer.resize(begin + padded, 0);
-    buffer[begin..].chunks(slice_bytes).try_for_each(|slice| file.write_all(slice))?;
+    file.write_all(&buffer[begin..])?;
     file.set_len(bytes.len() as u64)?;
     Ok(file)
 }
@@ -314,14 +300,14 @@ mod tests {
             files.map(|file| file.metadata().expect("a file").ino()).collect::<Vec<_>>()
         };
         let tables = open();
-        drop(place.stage(Bytes::from(vec![1; 100]), Way::AtOnce));
+        drop(place.stage(Bytes::from(vec![1; 100])));
         assert!(files().is_empty(), "it was never appended");
-        let table = place.stage(Bytes::from(vec![2; 100]), Way::AtOnce);
+        let table = place.stage(Bytes::from(vec![2; 100]));
         let staged = files();
         write(&tables, |batch| batch.put(key(1), table.clone()));
         assert_eq!((files(), staged.len()), (staged, 1), "the same file");
         // Appended again, or only a part of one: the writer does it.
-        let other = place.stage(Bytes::from(vec![3; 100]), Way::AtOnce);
+        let other = place.stage(Bytes::from(vec![3; 100]));
         write(&tables, |batch| {
             batch.put(key(2), table.clone());
             batch.put(key(3), other.slice(..50));
@@ -342,7 +328,7 @@ mod tests {
         let place = TablesPlace::default();
         let tables = Tables::open(dir.path(), true, &place, |_| Ok(false)).expect("opens");
         fs::remove_dir(dir.path().join(DIR)).expect("it is empty");
-        let table = place.stage(Bytes::from(vec![1; 100]), Way::Gentle);
+        let table = place.stage(Bytes::from(vec![1; 100]));
         let mut batch = WriteBatch::default();
         batch.put(key(1), table.clone());
         tables.take(&mut batch).expect_err("the entry must not be acknowledged");
@@ -356,9 +342,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let place = TablesPlace::default();
         let tables = Tables::open(dir.path(), true, &place, |_| Ok(false)).expect("opens");
-        for length in [1, SECTOR_BYTES - 1, SECTOR_BYTES, 3 * SECTOR_BYTES + 1, 2 * SLICE_BYTES + 1] {
+        for length in [1, SECTOR_BYTES - 1, SECTOR_BYTES, 3 * SECTOR_BYTES + 1] {
             let table: Bytes = (1..=250).cycle().take(length).collect();
-            let staged = place.stage(table.clone(), Way::Gentle);
+            let staged = place.stage(table.clone());
             place.set_loading(true);
             write(&tables, |batch| batch.put(key(2), staged));
             write(&tables, |batch| batch.put(key(1), table.clone()));

@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bytes::Bytes;
-use flotilla_env::failpoints::{mark, site};
-use flotilla_env::{Clock, Random, Spawner};
+use flotilla_env::{Clock, Random};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::StateMachine;
 use flotilla_types::mutants::{self, Bug};
@@ -26,8 +24,8 @@ use crate::convert;
 use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::view::Replica;
 use crate::log::replica::next;
-use crate::net::ahead::Held;
 use crate::net::followers::follows;
+use crate::net::sst_staging::Stager;
 use crate::raft_types::{C, Runtime};
 
 /// One replica, without the type of its machine.
@@ -38,11 +36,8 @@ pub(crate) trait Handler: Send + Sync {
         requests: BoxStream<'static, AppendEntriesRequest<C>>,
     ) -> BoxStream<'static, Result<pb::AppendReply, Status>>;
 
-    /// Writes a table whose entry is to come, and gives the number by which that may name it.
-    async fn hold_table(&self, table: Bytes) -> Result<u64, Status>;
-
-    /// Gives the entries the tables that they name, and writes those that they bring: only this group waits for that.
-    fn place_tables(&self, request: &mut pb::AppendRequest);
+    /// Writes the SSTs that the entries carry, so that the shared log writer only has to rename them.
+    fn stage_ssts(&self, request: &mut pb::AppendRequest);
 
     async fn heartbeat(&self, request: AppendEntriesRequest<C>) -> Result<pb::AppendReply, Status>;
 
@@ -73,9 +68,7 @@ pub(crate) struct GroupHandler<M: StateMachine> {
     pub random: Arc<dyn Random>,
     /// Cancelled when the group shuts down: streams must not keep the server from stopping.
     pub stop: CancellationToken,
-    /// Tables whose entries are to come, and who lets go of them if none does.
-    pub held: Arc<Held>,
-    pub spawner: Spawner,
+    pub stager: Stager,
     /// Held while a snapshot is received: one at a time.
     pub receiving: tokio::sync::Semaphore,
     pub chunk_patience: Duration,
@@ -174,25 +167,9 @@ impl<M: StateMachine> Handler for GroupHandler<M> {
         replies.take_until(self.stop.clone().cancelled_owned()).boxed()
     }
 
-    async fn hold_table(&self, table: Bytes) -> Result<u64, Status> {
-        let busy =
-            || Status::resource_exhausted("earlier tables are still being written: send it with its entry");
-        let table = self.held.write(self.replica.dir.disk(), table).await.ok_or_else(busy)?;
-        let number = self.random.next_u64();
-        if !self.replica.faults.fires(site::FORGOTTEN_TABLE) {
-            self.held.put(&self.spawner, number, table);
-        }
-        Ok(number)
-    }
-
-    fn place_tables(&self, request: &mut pb::AppendRequest) {
-        for entry in &mut request.entries {
-            if let Some(table) = entry.held_table.and_then(|number| self.held.take(number)) {
-                (entry.table, entry.held_table) = (table, None);
-                self.replica.faults.seen(mark::TABLE_CAME_AHEAD);
-            } else if !entry.table.is_empty() {
-                entry.table = self.held.write_now(self.replica.dir.disk(), entry.table.clone());
-            }
+    fn stage_ssts(&self, request: &mut pb::AppendRequest) {
+        for entry in request.entries.iter_mut().filter(|entry| !entry.table.is_empty()) {
+            entry.table = self.stager.stage(&**self.replica.dir.disk(), entry.table.clone());
         }
     }
 

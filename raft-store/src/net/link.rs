@@ -24,7 +24,6 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::ahead::Receipts;
 use super::clocks::Clocks;
 use super::exchange::Ways;
 use super::followers::{Followers, follows};
@@ -71,8 +70,6 @@ pub(crate) struct Links {
     pub voters: Arc<Voters>,
     /// Where to note who gets a snapshot.
     pub laggards: Arc<Laggards>,
-    /// Which tables the others have before their entries.
-    pub ahead: Arc<Receipts>,
     pub faults: Faults,
 }
 

@@ -8,12 +8,10 @@
 //! ```
 //!
 //! * [`link`]: openraft's network client. [`stream`]: replication. [`send`]: snapshots out. [`laggards`]: who gets one.
-//! * [`ahead`]: tables that go before their entries.
 //! * [`heartbeat`]: heartbeats to one member. [`exchange`]: those of all groups to one node. [`hearing`]: there.
 //! * [`followers`]: who has answered them. [`voters`]: what is known of a follower before it is asked.
 //! * [`server`]: the service; routes and checks. [`handler`]: a group behind it. [`receive`]: snapshots in.
 
-pub(crate) mod ahead;
 pub(crate) mod clocks;
 pub(crate) mod exchange;
 pub(crate) mod followers;
@@ -25,5 +23,6 @@ pub(crate) mod link;
 pub(crate) mod receive;
 pub(crate) mod send;
 pub(crate) mod server;
+pub(crate) mod sst_staging;
 pub(crate) mod stream;
 pub(crate) mod voters;

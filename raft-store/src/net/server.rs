@@ -21,7 +21,6 @@ use super::link::RAFT_MESSAGE_BYTES_MAX;
 use crate::convert::{self, Route};
 use crate::group::Group;
 use crate::ids::ReplicaId;
-use crate::log::tables::STAGED_BYTES_MAX;
 use crate::raft_types::C;
 
 /// The service `flotilla.raft.v1.RaftService` of one node: all its groups behind one port. Cheap to clone.
@@ -147,7 +146,7 @@ impl RaftService for RaftServer {
                 stream::unfold((requests, handler.clone()), move |(mut requests, handler)| async move {
                     let mut request = requests.message().await.ok()??;
                     check_from(request.vote.as_ref(), from).ok()?;
-                    handler.place_tables(&mut request);
+                    handler.stage_ssts(&mut request);
                     Some((convert::append_from(request).ok()?, (requests, handler)))
                 });
             Ok::<_, Status>(handler.stream(requests.boxed()))
@@ -163,21 +162,6 @@ impl RaftService for RaftServer {
         let mut deserted = self.deserted.subscribe();
         let end = async move { drop(deserted.wait_for(|deserted| *deserted).await) };
         Ok(Response::new(replies.take_until(end).boxed()))
-    }
-
-    async fn hold_table(
-        &self,
-        request: Request<pb::HoldTableRequest>,
-    ) -> Result<Response<pb::HoldTableReply>, Status> {
-        let pb::HoldTableRequest { route, table } = request.into_inner();
-        let (handler, _) = self.find(route)?;
-        if !(1..=STAGED_BYTES_MAX).contains(&table.len()) {
-            let bytes = table.len();
-            return Err(Status::invalid_argument(format!(
-                "a table of {bytes} bytes is not held, only one of 1 to {STAGED_BYTES_MAX}: send it with its entry"
-            )));
-        }
-        Ok(Response::new(pb::HoldTableReply { number: handler.hold_table(table).await? }))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {

@@ -91,14 +91,12 @@ where
     let mut stalls = Stalls { same: None, count: 0, stuck: stuck.clone() };
     // The first message says only who speaks to whom: the first request may be long in coming.
     let hello = pb::AppendRequest { route: Some(link.route().into()), ..pb::AppendRequest::default() };
-    let (followers, ahead, to) = (link.links.followers.clone(), link.links.ahead.clone(), link.to);
+    let followers = link.links.followers.clone();
     let input = without_mere_commits(input.inspect(move |request| stalls.see(request)), sent.clone());
     let outbound = stream::iter([hello]).chain(input.map(move |request| {
         let (term, number) = (request.vote.leader_id.term, followers.number());
         sent.push(Sent { at: Instant::now(), entries: !request.entries.is_empty(), term, number });
-        let mut request = convert::append(&request, None);
-        ahead.leave_out(to, &mut request);
-        request
+        convert::append(&request, None)
     }));
     // HTTP/2 goes on sending when nobody listens any more, and all streams to a member draw from the same entries: those that an
     // abandoned one took would never be acknowledged.

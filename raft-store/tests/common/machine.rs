@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use flotilla_types::state_machine::Bulk;
-use flotilla_types::{EngineError, Reader, StateMachine, Txn, Wire};
+use flotilla_types::{EngineError, Hints, Reader, StateMachine, Txn, Wire};
 
 /// What to do with a key.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -121,6 +121,18 @@ fn row(key: &[u8]) -> Vec<u8> {
     [b"k", key].concat()
 }
 
+impl Hints<Command, Query> for Kv {
+    fn split_sideloaded(&self, command: &Command, bytes_min: usize) -> Option<Bulk<Command>> {
+        let is_much = command.what == FILL && command.value.len() * FILL_ROW_BYTES >= bytes_min;
+        let parted = Command { what: FILLED, ..command.clone() };
+        is_much.then(|| Bulk { command: parted, rows: filling(command) })
+    }
+
+    fn is_sideloaded(command: &Command) -> bool {
+        command.what == FILLED
+    }
+}
+
 impl StateMachine for Kv {
     type Options = ();
     type Command = Command;
@@ -157,16 +169,6 @@ impl StateMachine for Kv {
         Ok(Response { applied: self.applied, bytes: value.len() as u64 })
     }
 
-    fn part(&self, command: &Command, bytes_min: usize) -> Option<Bulk<Command>> {
-        let is_much = command.what == FILL && command.value.len() * FILL_ROW_BYTES >= bytes_min;
-        let parted = Command { what: FILLED, ..command.clone() };
-        is_much.then(|| Bulk { command: parted, rows: filling(command) })
-    }
-
-    fn is_parted(command: &Command) -> bool {
-        command.what == FILLED
-    }
-
     fn query(&self, rows: &dyn Reader, query: Query) -> Result<Answer, EngineError> {
         Ok(match query {
             Query::Get(key) => Answer::Value(rows.get(&row(key.as_bytes()))?),
@@ -187,7 +189,7 @@ impl StateMachine for Kv {
         None
     }
 
-    fn garbage_mark(&self) -> u64 {
+    fn gc_epoch(&self) -> u64 {
         self.buried
     }
 

@@ -16,7 +16,7 @@ use flotilla_shardkv::{Action, Options, ShardKv};
 use flotilla_shardkv_testkit::world::{self, Replica};
 use flotilla_types::engine::Rows;
 use flotilla_types::{
-    ConfigNum, Engine, EngineError, GroupId, Reader, ShardConfig, ShardId, StateMachine, Txn,
+    ConfigNum, Engine, EngineError, GroupId, Hints, Reader, ShardConfig, ShardId, StateMachine, Txn,
 };
 
 const NOW_MS: u64 = 1_000_000;
@@ -43,7 +43,7 @@ fn apply(replica: &mut Replica, kinds: impl IntoIterator<Item = Kind>) {
             replica.kv.apply(&mut txn, Command { kind: Some(kind) }).expect("memory does not fail");
         assert_eq!(response.reply.expect("a reply").code(), Code::Ok);
     }
-    replica.kv.end_round(&mut txn);
+    replica.kv.finish_batch(&mut txn);
     let batch = txn.into_batch();
     drop(view);
     replica.engine.write(batch).expect("memory does not fail");
@@ -107,7 +107,7 @@ fn chase(keys: u64, writes_per_chunk: u64, bytes_max: usize) -> Chase {
         let chunk = read_chunk(&source, cursor, bytes_max);
         remaining_bytes = chunk.remaining_bytes;
         let (rows, insert) = (chunk.rows.len(), Command { kind: Some(Kind::InsertShards(chunk)) });
-        all.push((rows, target.kv.part(&insert, 1).is_some()));
+        all.push((rows, target.kv.split_sideloaded(&insert, 1).is_some()));
         apply(&mut target, insert.kind);
         apply(&mut source, writes(written..written + writes_per_chunk, keys));
         written += writes_per_chunk;
@@ -198,7 +198,7 @@ impl Reader for Unsorted<'_> {
 #[test]
 fn the_last_chunk_is_cut_from_single_rows_unless_it_is_long() {
     // A write is two changes.
-    for (count, is_brief) in [(0, true), (1, true), (512, true), (513, false)] {
+    for (count, is_point_read) in [(0, true), (1, true), (512, true), (513, false)] {
         let (mut source, mut target) = owners(10);
         let rows = read_chunk(&source, next_pull(&target).0, CHUNK_BYTES);
         apply(&mut target, [Kind::InsertShards(rows)]);
@@ -210,9 +210,9 @@ fn the_last_chunk_is_cut_from_single_rows_unless_it_is_long() {
         );
         let (shard, config) = (ShardId(0), ConfigNum(2));
         let query = Query::Transfer { shard, config, cursor, seal: true, bytes_max: 1 << 20 };
-        assert_eq!(source.kv.is_brief(&query), is_brief, "{count} writes");
+        assert_eq!(source.kv.is_point_read(&query), is_point_read, "{count} writes");
         let view = source.engine.view();
-        let rows: &dyn Reader = if is_brief { &Unsorted(&view) } else { &view };
+        let rows: &dyn Reader = if is_point_read { &Unsorted(&view) } else { &view };
         let Ok(Answer::Transfer(TransferAnswer::Chunk(last))) = source.kv.query(rows, query) else {
             panic!("no chunk")
         };
@@ -231,7 +231,7 @@ fn changes_from_before_the_round_are_not_cut_in_the_middle_of_other_work() {
         let (shard, config, bytes_max, cursor) =
             (ShardId(0), ConfigNum(2), CHUNK_BYTES, next_pull(&target).0);
         let query = Query::Transfer { shard, config, cursor: Some(cursor.clone()), seal: false, bytes_max };
-        briefs.push(source.kv.is_brief(&query));
+        briefs.push(source.kv.is_point_read(&query));
         assert!(briefs.len() < 100, "none is brief");
         let chunk = read_chunk(&source, cursor, bytes_max);
         assert_eq!(chunk.rows.is_empty(), briefs.contains(&true), "chunk {}", briefs.len());
@@ -254,19 +254,16 @@ impl Reader for Watched<'_> {
 }
 
 #[test]
-fn what_a_heavy_chunk_will_read_is_known_before() {
+fn chunk_that_reads_many_keys_is_marked_as_blocking() {
     let (mut source, mut target) = owners(2000);
     let mut heavy = Vec::new();
     while let (cursor, false) = next_pull(&target) {
         let chunk = read_chunk(&source, cursor, 3 * CHUNK_BYTES);
         let insert = Command { kind: Some(Kind::InsertShards(chunk)) };
         let view = target.engine.view();
-        let [before, then] = [(); 2].map(|()| Watched(&view, RefCell::default()));
-        target.kv.prefetch(&before, &insert).expect("memory does not fail");
+        let then = Watched(&view, RefCell::default());
         target.kv.clone().apply(&mut Txn::new(&then), insert.clone()).expect("memory does not fail");
-        let (is_heavy, read) = (ShardKv::is_heavy(&insert), then.1.into_inner());
-        // What a chunk has written itself it does not read.
-        assert!(read.is_subset(&before.1.into_inner()));
+        let (is_heavy, read) = (ShardKv::may_block(&insert), then.1.into_inner());
         assert!(is_heavy || read.len() < 32, "{} rows are read", read.len());
         heavy.push(is_heavy);
         drop(view);

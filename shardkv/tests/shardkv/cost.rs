@@ -47,7 +47,7 @@ fn watched(kv: &mut ShardKv, engine: &MemEngine, kinds: impl Iterator<Item = Kin
         let response = kv.apply(&mut txn, Command { kind: Some(kind) }).expect("memory does not fail");
         assert_eq!(response.reply.expect("a reply").code(), Code::Ok);
     }
-    kv.end_round(&mut txn);
+    kv.finish_batch(&mut txn);
     let batch = txn.into_batch();
     let seen = (view.rows.get(), view.start.take());
     drop(view);

@@ -11,7 +11,7 @@ use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore
 use flotilla_shardkv::api::{Chunk, Code, Command, Last, Query, Row, TransferCursor, WriteId};
 use flotilla_shardkv::{Options, ShardKv};
 use flotilla_shardkv_testkit::world::{self, Group, invariants};
-use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine, Wire};
+use flotilla_types::{ConfigNum, GroupId, Hints, ShardConfig, ShardId, Wire};
 use proptest::prelude::*;
 
 const KEYS: [&[u8]; 4] = [b"a", b"b", b"", b"{foo}1"];
@@ -266,8 +266,8 @@ fn what_can_nest_is_decoded_before_it_goes_into_the_log() {
         Command { kind: Some(Kind::Write(Write { shard: 0, id: None, op, now_ms: 0 })) }
     };
     let put = world::put(b"a", b"1", 0);
-    assert!(ShardKv::is_flat(&command(put.clone())));
-    assert!(!ShardKv::is_flat(&command(world::batch(vec![put]))));
+    assert!(ShardKv::skip_decode_check(&command(put.clone())));
+    assert!(!ShardKv::skip_decode_check(&command(world::batch(vec![put]))));
 }
 
 #[test]

@@ -20,13 +20,12 @@ const fn that(name: &'static str, means: &'static str) -> Sometimes {
 }
 
 /// Everything that must happen sometimes.
-pub const ALL: [Sometimes; 47] = [
+pub const ALL: [Sometimes; 46] = [
     that("elections", "a group elected a leader after its first one"),
     that("snapshots_built", "a replica built a snapshot"),
     that("snapshots_installed", "a replica installed a snapshot of its leader"),
     that("moves", "a shard reached another group"),
     that("tables_taken", "rows of a moving shard came to a replica as a table"),
-    that("tables_ahead", "a table came to a follower before its entry"),
     that("steps_ahead", "a piece of a copy was proposed while the one before it was being recorded"),
     that("seals", "an old owner stopped serving"),
     that("dedup_hits", "a write that arrived again was answered from its session"),

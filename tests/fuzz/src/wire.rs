@@ -107,8 +107,6 @@ pub const MESSAGES: &[Kind] = &[
     of::<raft_v1::HeartbeatReplies>(),
     of::<restore_v1::ReadFileRequest>(),
     of::<restore_v1::Beat>(),
-    of::<raft_v1::HoldTableRequest>(),
-    of::<raft_v1::HoldTableReply>(),
 ];
 
 const fn of<T: Wire + PartialEq + std::fmt::Debug>() -> Kind {

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 /// The names under which a night of runs is asked whether everything has happened, and ours.
-const SOMETIMES: [(&str, &str); 25] = [
+const SOMETIMES: [(&str, &str); 24] = [
     ("elections", "election_won"),
     ("snapshots_built", "snapshot_built"),
     ("snapshots_installed", "snapshot_installed"),
     ("moves", "move_installed"),
     ("tables_taken", "table_taken"),
-    ("tables_ahead", "table_came_ahead"),
     ("steps_ahead", "step_ahead"),
     ("seals", "move_sealed"),
     ("dedup_hits", "dedup_hit"),

@@ -10,7 +10,7 @@ use flotilla_shardkv::api::op::{self, Kind as OpKind, Op};
 use flotilla_shardkv::api::{Answer, Chunk, Command, Query, Reply, TransferAnswer, WriteId};
 use flotilla_shardkv::{Action, Options, Outcome, ShardKv};
 use flotilla_types::{
-    Engine, GroupId, MemEngine, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire, WriteBatch,
+    Engine, GroupId, Hints, MemEngine, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire, WriteBatch,
     shard_of_key,
 };
 
@@ -37,7 +37,7 @@ impl Replica {
 
     /// Applies one command, as it arrives from the log: in bytes, and without its rows if they are many.
     pub fn apply(&mut self, command: &Command) -> Reply {
-        let bulk = self.kv.part(command, self.bulk_bytes_min);
+        let bulk = self.kv.split_sideloaded(command, self.bulk_bytes_min);
         let command = bulk.as_ref().map_or(command, |bulk| &bulk.command);
         let command = Command::decode_from(command.to_bytes()).expect("what was encoded decodes");
         let view = self.engine.view();
@@ -47,7 +47,7 @@ impl Replica {
         }
         let before = self.kv.clone();
         let response = self.kv.apply(&mut txn, command).expect("memory does not fail");
-        self.kv.end_round(&mut txn);
+        self.kv.finish_batch(&mut txn);
         if let Some(bulk) = bulk
             && let Some(prefix) = txn.taken_bulk()
         {

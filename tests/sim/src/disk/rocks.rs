@@ -64,10 +64,6 @@ impl Disk for RocksIncarnation {
         self.rocks.stage_table(table)
     }
 
-    fn stage_table_gently(&self, table: Bytes) -> Bytes {
-        self.rocks.stage_table_gently(table)
-    }
-
     fn files(&self) -> &dyn Files {
         &self.way
     }
@@ -186,10 +182,6 @@ impl DataEngine for Database<dyn DataEngine> {
 
     fn latest(&self) -> Box<dyn Reader + '_> {
         self.engine.latest()
-    }
-
-    fn prefetcher(&self) -> Box<dyn Reader + '_> {
-        self.engine.prefetcher()
     }
 
     fn prepare_snapshot(&self) {

@@ -111,7 +111,6 @@ fn raft_requests() -> Vec<Valid> {
     vec![
         valid(service, "StreamAppend", &append),
         valid(service, "StreamHeartbeats", &heartbeats),
-        valid(service, "HoldTable", &raft::HoldTableRequest { route, table: "table".into() }),
         valid(service, "Vote", &raft::VoteRequest { route, vote, last, ..Default::default() }),
         valid(
             service,

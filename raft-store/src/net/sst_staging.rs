@@ -1,0 +1,51 @@
+//! Staging the SSTs of incoming entries.
+//!
+//! All groups of a node share one log writer. The append stream of a follower therefore writes and fsyncs an
+//! entry's SST before Raft sees the entry, so that only this group waits for the write.
+
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+
+use crate::blocking::blocking;
+use crate::disk::Disk;
+
+/// The most SSTs that one replica stages at a time. Each write blocks a thread, even after the leader has
+/// timed out on a hung disk and opened another stream.
+const STAGING_MAX: usize = 16;
+
+/// Stages the incoming SSTs of one replica.
+pub(crate) struct Stager(Semaphore);
+
+impl Default for Stager {
+    fn default() -> Self {
+        Self(Semaphore::new(STAGING_MAX))
+    }
+}
+
+impl Stager {
+    /// Stages `sst` and returns the same bytes. At the limit, it leaves the write to the log writer.
+    pub fn stage(&self, disk: &dyn Disk, sst: Bytes) -> Bytes {
+        let Ok(_permit) = self.0.try_acquire() else { return sst };
+        blocking(|| disk.stage_table(sst))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::{RocksDisk, RocksOptions};
+
+    #[test]
+    fn staging_is_skipped_while_too_many_writes_are_in_flight() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let (disk, stager) = (RocksDisk::new(&RocksOptions::default()), Stager::default());
+        let _log = disk.open_log(dir.path()).expect("a log");
+        let files = || std::fs::read_dir(dir.path().join("tables")).expect("list").count();
+        let hung = stager.0.try_acquire_many(STAGING_MAX as u32).expect("all permits");
+        let skipped = stager.stage(&disk, "first".into());
+        assert_eq!((&skipped[..], files()), (&b"first"[..], 0));
+        drop(hung);
+        let staged = stager.stage(&disk, "second".into());
+        assert_eq!((&staged[..], files()), (&b"second"[..], 1));
+    }
+}
