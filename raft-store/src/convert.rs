@@ -111,7 +111,7 @@ pub(crate) fn stored_membership(stored: &StoredMembership) -> pb::StoredMembersh
 }
 
 pub(crate) fn stored_membership_from(stored: pb::StoredMembership) -> Result<StoredMembership, Malformed> {
-    let members = membership_from(stored.membership.unwrap_or_default())?;
+    let members = membership_from(need(stored.membership, "a stored membership's members")?)?;
     Ok(StoredMembership::new(stored.log_id.as_ref().map(log_id_from), members))
 }
 
@@ -146,6 +146,10 @@ pub(crate) fn append_from(
     if let Some((_, entry)) = (0..).zip(&entries).find(|(nth, entry)| place(*nth) != Some(entry.log_id.index))
     {
         return Err(Malformed(format!("entry {} does not follow the one before it", entry.log_id.index)));
+    }
+    let previous_term = request.previous.iter().map(|previous| previous.term);
+    if !previous_term.chain(entries.iter().map(|entry| entry.log_id.leader_id.term)).is_sorted() {
+        return Err(Malformed("the terms of the entries decrease".to_owned()));
     }
     Ok(openraft::raft::AppendEntriesRequest {
         vote: vote_from(&need(request.vote, "the leader's vote")?),
@@ -199,13 +203,41 @@ pub(crate) fn snapshot_meta(meta: &SnapshotMeta) -> pb::SnapshotMeta {
 pub(crate) fn snapshot_meta_from(meta: pb::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
     Ok(SnapshotMeta {
         last_log_id: meta.last.as_ref().map(log_id_from),
-        last_membership: stored_membership_from(meta.membership.unwrap_or_default())?,
+        last_membership: stored_membership_from(need(meta.membership, "a snapshot's membership")?)?,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn append_with_decreasing_terms_is_malformed() {
+        let accepts = |[previous, first, second]: [u64; 3]| {
+            let entry = |term, index| pb::Entry {
+                log_id: Some(pb::LogId { term, index }),
+                payload: Some(pb::entry::Payload::Blank(pb::Blank {})),
+                ..pb::Entry::default()
+            };
+            let request = pb::AppendRequest {
+                vote: Some(pb::Vote::default()),
+                previous: Some(pb::LogId { term: previous, index: 4 }),
+                entries: vec![entry(first, 5), entry(second, 6)],
+                ..pb::AppendRequest::default()
+            };
+            append_from(request).is_ok()
+        };
+        assert_eq!([[1, 1, 2], [2, 1, 2], [1, 2, 1]].map(accepts), [true, false, false]);
+    }
+
+    #[test]
+    fn snapshot_without_membership_is_malformed() {
+        let whole = snapshot_meta(&SnapshotMeta::default());
+        assert!(snapshot_meta_from(whole.clone()).is_ok());
+        for membership in [None, Some(pb::StoredMembership::default())] {
+            assert!(snapshot_meta_from(pb::SnapshotMeta { membership, ..whole.clone() }).is_err());
+        }
+    }
 
     #[test]
     fn appended_entries_follow_one_another() {

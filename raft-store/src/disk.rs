@@ -80,7 +80,7 @@ impl RocksDisk {
 
 impl Disk for RocksDisk {
     fn open_log(&self, dir: &Path) -> io::Result<Arc<dyn LogEngine>> {
-        Ok(Arc::new(RocksLog::open(dir, self.fsync, &self.tables, self.memory.written.clone())?))
+        Ok(Arc::new(RocksLog::open(dir, self.fsync, &self.tables)?))
     }
 
     fn open_data(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {

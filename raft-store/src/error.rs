@@ -40,16 +40,17 @@ pub enum StoreError {
         /// Who asked.
         expected: String,
     },
-    /// A newer version of the software wrote the directory.
+    /// The directory has an older or a newer data format.
     #[error(
-        "data directory {dir} has format {found}, this software knows {known}: use the software that wrote it"
+        "data directory {dir} has format {found}, this software knows {known}: {}",
+        format_advice(.found < .known)
     )]
     Format {
         /// The directory.
         dir: PathBuf,
         /// What is written there.
         found: u32,
-        /// The newest one known.
+        /// The format of this build.
         known: u32,
     },
     /// The log database lost writes that were once on disk.
@@ -91,6 +92,16 @@ pub enum StoreError {
         /// Why.
         reason: String,
     },
+}
+
+fn format_advice(is_older: bool) -> &'static str {
+    match is_older {
+        true => {
+            "it cannot be upgraded in place; dump the cluster with the version that wrote it, and restore the \
+             dump into a new cluster"
+        }
+        false => "start the node with the newer version that wrote it",
+    }
 }
 
 impl StoreError {

@@ -221,7 +221,7 @@ impl Files for SystemFiles {
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        crate::unlink::remove_dir_all(path)
+        fs::remove_dir_all(path)
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {

@@ -32,12 +32,10 @@ mod files;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
-mod gentle;
 mod group;
 mod ids;
 mod log;
 mod net;
-mod obsolete;
 mod raft_types;
 mod rocks;
 mod runtime;
@@ -48,7 +46,6 @@ mod suite_test;
 #[allow(dead_code)]
 #[path = "../tests/common/machine.rs"]
 mod test_machine;
-mod unlink;
 
 pub use blocking::blocking;
 pub use data::engine::DataEngine;

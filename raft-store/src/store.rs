@@ -36,10 +36,8 @@ use crate::net::exchange::Ways;
 use crate::net::link::Addresses;
 use flotilla_env::RateLimiter;
 
-/// The layout that this software writes. Since 3 a row may name its note.
-const FORMAT: u32 = 3;
-/// The oldest that it reads. (1 was never released.)
-const FORMAT_MIN: u32 = 2;
+/// The only data format that this build reads and writes. Formats 1 to 3 were never released.
+const FORMAT: u32 = 4;
 const IDENTITY: &str = "identity";
 /// The directory with one for each replica.
 const DATA: &str = "data";
@@ -145,11 +143,6 @@ impl Store {
             None => create_identity(&dir, &options, DiskId(env.random.next_u64()))?,
         };
         let (log, mark, round) = open_log(&dir, &*options.disk)?;
-        // Before anything is written that older software would take for damage.
-        let (found, identity) = (identity.format, DiskIdentity { format: FORMAT, ..identity });
-        if found < FORMAT {
-            write_identity(files, &dir, identity).map_err(failed("raise the format of"))?;
-        }
         let writer = LogWriter::start(log.clone(), Some(mark), round, options.writer, &options.disk, env)
             .map_err(failed("start the log's writer for"))?;
         let data = dir.join(DATA);
@@ -340,7 +333,7 @@ fn read_identity(files: &dyn Files, dir: &Path) -> Result<Option<DiskIdentity>, 
         Err(source) => return Err(StoreError::io(format!("read {}", path.display()), source)),
     };
     let stored: StoredIdentity = unseal(IDENTITY.as_bytes(), &stored).map_err(corrupt)?;
-    if !(FORMAT_MIN..=FORMAT).contains(&stored.format) {
+    if stored.format != FORMAT {
         return Err(StoreError::Format { dir: dir.to_owned(), found: stored.format, known: FORMAT });
     }
     Ok(Some(DiskIdentity {
@@ -437,7 +430,7 @@ fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
         return Err(StoreError::Rot { dir: path.clone(), recovered, marked });
     }
     match version.map_or(0, |format| format.version) {
-        FORMAT_MIN..=FORMAT => {
+        FORMAT => {
             mark.repair(recovered).map_err(mark_failed)?;
             Ok((log, mark, recovered))
         }
@@ -449,47 +442,44 @@ fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
 mod tests {
     use super::*;
 
-    fn refused(options: StoreOptions) -> bool {
-        let error = Store::open(options, &Environment::real()).expect_err("a newer format");
-        matches!(error, StoreError::Format { found, known, .. } if (found, known) == (FORMAT + 1, FORMAT))
+    /// Other formats, and the advice that the refusal must give for each.
+    const OTHERS: [(u32, &str); 2] = [(FORMAT - 1, "dump"), (FORMAT + 1, "newer version")];
+
+    fn assert_refused(options: StoreOptions, format: u32, advice: &str) {
+        let error = Store::open(options, &Environment::real()).expect_err("another format");
+        assert!(
+            matches!(error, StoreError::Format { found, known: FORMAT, .. } if found == format),
+            "{error}"
+        );
+        assert!(error.to_string().contains(advice), "{error}");
     }
 
     #[test]
-    fn a_directory_of_a_newer_format_is_refused_and_left_alone() {
-        let dir = tempfile::tempdir().expect("temporary directory");
-        let newer = StoredIdentity { format: FORMAT + 1, node: 1, disk: 5, ..StoredIdentity::default() };
-        let newer = seal(IDENTITY.as_bytes(), &newer);
-        std::fs::write(dir.path().join(IDENTITY), &newer).expect("write");
-        assert!(refused(StoreOptions::new(dir.path(), ClusterId(0), NodeId(1))));
-        assert_eq!(std::fs::read(dir.path().join(IDENTITY)).expect("read"), newer);
-        assert!(!dir.path().join("log").exists() && !dir.path().join("data").exists());
-    }
-
-    fn with_log_of(version: u32, dir: &Path) -> (StoreOptions, DiskIdentity) {
-        let options = StoreOptions::new(dir, ClusterId(7), NodeId(1));
-        let identity = create_identity(dir, &options, DiskId(5)).expect("a new directory");
-        let log = options.disk.open_log(&dir.join("log")).expect("its log");
-        let (key, mut batch) = (LogKey::Format.encode(), flotilla_types::WriteBatch::default());
-        let format = seal(&key, &Format { version });
-        batch.put(key, format);
-        log.write(batch).expect("write");
-        (options, identity)
+    fn directory_of_another_format_is_refused_and_left_unchanged() {
+        for (format, advice) in OTHERS {
+            let dir = tempfile::tempdir().expect("temporary directory");
+            let other = StoredIdentity { format, node: 1, disk: 5, ..StoredIdentity::default() };
+            let other = seal(IDENTITY.as_bytes(), &other);
+            std::fs::write(dir.path().join(IDENTITY), &other).expect("write");
+            assert_refused(StoreOptions::new(dir.path(), ClusterId(0), NodeId(1)), format, advice);
+            assert_eq!(std::fs::read(dir.path().join(IDENTITY)).expect("read"), other);
+            assert!(!dir.path().join("log").exists() && !dir.path().join("data").exists());
+        }
     }
 
     #[test]
-    fn a_log_of_a_newer_format_is_refused() {
-        let dir = tempfile::tempdir().expect("temporary directory");
-        assert!(refused(with_log_of(FORMAT + 1, dir.path()).0));
-    }
-
-    #[tokio::test]
-    async fn a_directory_of_the_format_before_is_opened_and_closed_to_older_software() {
-        let dir = tempfile::tempdir().expect("temporary directory");
-        let (options, identity) = with_log_of(FORMAT_MIN, dir.path());
-        let files = options.disk.files();
-        write_identity(files, dir.path(), DiskIdentity { format: FORMAT_MIN, ..identity }).expect("write");
-        let store = Store::open(options.clone(), &Environment::real()).expect("it opens");
-        assert_eq!(store.identity, identity);
-        assert_eq!(read_identity(files, dir.path()).expect("read"), Some(identity));
+    fn log_of_another_format_is_refused() {
+        for (version, advice) in OTHERS {
+            let dir = tempfile::tempdir().expect("temporary directory");
+            let options = StoreOptions::new(dir.path(), ClusterId(7), NodeId(1));
+            create_identity(dir.path(), &options, DiskId(5)).expect("a new directory");
+            let log = options.disk.open_log(&dir.path().join("log")).expect("its log");
+            let (key, mut batch) = (LogKey::Format.encode(), flotilla_types::WriteBatch::default());
+            let format = seal(&key, &Format { version });
+            batch.put(key, format);
+            log.write(batch).expect("write");
+            drop(log);
+            assert_refused(options, version, advice);
+        }
     }
 }

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use flotilla_types::EngineError;
 use rocksdb::{DB, LiveFile, properties};
 
-use crate::obsolete;
 use crate::rocks::rocks_engine;
 
 /// How often to look whether earlier readers have ended, and how long to wait in between. Most take a few milliseconds.
@@ -38,7 +37,6 @@ pub(crate) fn discard(
         return Ok(0);
     }
     for tables in &dead {
-        tables.names.iter().for_each(|name| obsolete::foresee(&db.path().join(name)));
         db.delete_file_in_range(tables.first, tables.last).map_err(&failed)?;
     }
     Ok(dead.iter().map(|tables| tables.bytes).sum())
@@ -48,8 +46,6 @@ pub(crate) fn discard(
 struct Tables<'a> {
     first: &'a [u8],
     last: &'a [u8],
-    /// In the database's directory.
-    names: Vec<&'a str>,
     bytes: u64,
 }
 
@@ -63,7 +59,6 @@ fn within<'a>(files: &'a [LiveFile], start: &'a [u8], end: &[u8]) -> Option<Tabl
     Some(Tables {
         first: start,
         last: all.iter().map(|(last, _)| *last).max()?,
-        names: all.iter().map(|(_, file)| file.name.trim_start_matches('/')).collect(),
         bytes: all.iter().map(|(_, file)| file.size as u64).sum(),
     })
 }
@@ -133,41 +128,6 @@ mod tests {
             }
         }
         assert_eq!(keys(&*open(crashed.path()).snapshot()), "bchiz");
-    }
-
-    fn count(dir: &Path, extension: &str) -> usize {
-        let names = std::fs::read_dir(dir).expect("list").flatten().map(|file| file.path());
-        names.filter(|name| name.extension().is_some_and(|end| end == extension)).count()
-    }
-
-    #[test]
-    fn rocksdb_never_has_the_last_name_of_a_dropped_table() {
-        let dir = tempfile::tempdir().expect("temporary directory");
-        // Nobody watches this one.
-        let db = DB::open_default(dir.path()).expect("open");
-        db.put("d", "row").expect("write");
-        db.compact_range(None::<&[u8]>, None::<&[u8]>);
-        assert!(discard(&db, &DEAD, || Ok(())).expect("discard") > 0);
-        drop(db);
-        assert_eq!(["sst", "obsolete"].map(|extension| count(dir.path(), extension)), [0, 1]);
-    }
-
-    #[test]
-    fn second_names_go_when_rocksdb_has_let_go() {
-        let dir = tempfile::tempdir().expect("temporary directory");
-        let data = filled(dir.path());
-        let second_names = || count(dir.path(), "obsolete");
-        // It keeps the tables, as a compaction would.
-        let rows = data.latest();
-        let scan = rows.scan(b"", b"");
-        data.discard(&DEAD).expect("discard");
-        assert_eq!(second_names(), 2);
-        drop(scan);
-        let deadline = std::time::Instant::now() + Duration::from_secs(60);
-        while second_names() > 0 {
-            assert!(std::time::Instant::now() < deadline, "dropped tables keep their space");
-            std::thread::sleep(PAUSE);
-        }
     }
 
     #[test]

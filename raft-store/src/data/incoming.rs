@@ -19,7 +19,6 @@ use rocksdb::{DB, IngestExternalFileOptions};
 
 use super::reclaim::Reclaimer;
 use super::view::Failure;
-use crate::gentle::Written;
 use crate::rocks::rocks_engine;
 
 /// How their names begin, in the database's directory.
@@ -32,7 +31,6 @@ const WAITING_MAX: usize = 4 * BATCH;
 /// The tables that a database was given and RocksDB does not have yet.
 pub(crate) struct Incoming {
     db: Arc<DB>,
-    written: Written,
     reclaimer: Arc<Reclaimer>,
     state: Mutex<State>,
     /// Held by whoever hands tables over.
@@ -58,9 +56,9 @@ struct Table {
 }
 
 impl Incoming {
-    pub fn new(db: Arc<DB>, written: Written, reclaimer: Arc<Reclaimer>) -> Arc<Self> {
+    pub fn new(db: Arc<DB>, reclaimer: Arc<Reclaimer>) -> Arc<Self> {
         let (state, ingesting, thread) = Default::default();
-        Arc::new(Self { db, written, reclaimer, state, ingesting, thread })
+        Arc::new(Self { db, reclaimer, state, ingesting, thread })
     }
 
     /// Removes what a crash left in a database's directory: their entries are applied again.
@@ -132,9 +130,7 @@ impl Incoming {
             self.state.lock().failure = Some(Failure::of(error));
         })?;
         self.state.lock().tables.drain(..count);
-        self.written.look_for_backlog(&self.db);
         for _ in 0..count {
-            self.written.add_table();
             self.reclaimer.took_table();
         }
         Ok(())

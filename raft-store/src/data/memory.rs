@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use rocksdb::{Cache, WriteBufferManager};
 
 use super::tuning;
-use crate::gentle::Written;
 
 /// Memory that all the data databases of a node share.
 #[derive(Clone)]
@@ -20,8 +19,6 @@ pub(crate) struct SharedMemory {
     pub(super) open: Arc<AtomicUsize>,
     /// Held by the one that gives back space: beside memory they share a disk.
     pub reclaiming: Arc<Mutex<()>>,
-    /// Whether that one has writers to give way to.
-    pub written: Written,
 }
 
 /// Of the memory for write buffers so much may be taken by rows that are on their way there.
@@ -35,12 +32,12 @@ impl SharedMemory {
         let cache = Cache::new_lru_cache(cache_bytes);
         // Never stall a writer for memory: past the bound the largest buffer is flushed.
         let buffers = WriteBufferManager::new_write_buffer_manager(buffer_bytes - recent_bytes, false);
-        let (open, reclaiming, written) = Default::default();
-        Self { cache, buffers, recent_bytes, open, reclaiming, written }
+        let (open, reclaiming) = Default::default();
+        Self { cache, buffers, recent_bytes, open, reclaiming }
     }
 
     pub(super) fn options(&self) -> rocksdb::Options {
-        tuning::options(&self.cache, &self.buffers, &self.written)
+        tuning::options(&self.cache, &self.buffers)
     }
 
     /// How many bytes of rows one database may keep before they go on.

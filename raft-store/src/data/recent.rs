@@ -49,7 +49,7 @@ impl Recent {
     /// To be called only while none are leaving: they would be lost. Gives those that arrived before, as freeing them takes longer than
     /// the lock should be held.
     pub fn leave(&mut self) -> Option<Arc<RowMap>> {
-        debug_assert!(self.leaving.is_none(), "rows that are leaving must arrive first");
+        assert!(self.leaving.is_none(), "rotating would drop a generation that is not written back");
         if self.rows.is_empty() {
             return None;
         }
@@ -69,7 +69,7 @@ impl Recent {
 }
 
 /// How much memory a row takes, about, in bytes.
-pub(super) fn row_bytes(key: &[u8], row: Option<&Bytes>) -> usize {
+fn row_bytes(key: &[u8], row: Option<&Bytes>) -> usize {
     key.len() + row.map_or(0, Bytes::len) + ROW_OVERHEAD
 }
 
@@ -131,27 +131,24 @@ impl RowMap {
         std::mem::replace(self, Self { rows, bytes: 0 })
     }
 
-    /// Takes a batch of points over; ranges are not for here. Says how many bytes their keys and values have.
-    pub fn extend(&mut self, batch: WriteBatch) -> usize {
-        let mut bytes = 0;
+    /// Applies a batch of point writes. Range deletes must bypass the cache.
+    pub fn extend(&mut self, batch: WriteBatch) {
         for op in batch.ops {
             match op {
-                WriteOp::Put { key, value } => bytes += self.insert(key, Some(value)),
-                WriteOp::Delete { key } => bytes += self.insert(key, None),
-                WriteOp::DeleteRange { .. } => debug_assert!(false, "a range among points"),
+                WriteOp::Put { key, value } => self.insert(key, Some(value)),
+                WriteOp::Delete { key } => self.insert(key, None),
+                WriteOp::DeleteRange { .. } => unreachable!("a range delete reached the write cache"),
             }
         }
-        bytes
     }
 
-    fn insert(&mut self, key: Bytes, row: Option<Bytes>) -> usize {
+    fn insert(&mut self, key: Bytes, row: Option<Bytes>) {
         let len = |row: &Option<Bytes>| row.as_ref().map_or(0, Bytes::len);
-        let (key_len, row_len) = (key.len(), len(&row));
-        self.bytes += key_len + row_len + ROW_OVERHEAD;
+        let key_len = key.len();
+        self.bytes += key_len + len(&row) + ROW_OVERHEAD;
         if let Some(old) = self.rows.insert(key.into(), row) {
             self.bytes -= key_len + len(&old) + ROW_OVERHEAD;
         }
-        key_len + row_len
     }
 
     /// All of it, in the order of keys: so it goes into a sorted list at the least cost.

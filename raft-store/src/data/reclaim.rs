@@ -4,7 +4,7 @@
 //! and whoever sends them would wait for the disk.
 //!
 //! A compaction keeps what an open snapshot still sees, and what it removes was deleted durably before (it flushes first). Of a large range
-//! it finds only the edges ([`super::discard`]). It gives way to writers ([`super::gentle`]).
+//! it finds only the edges ([`super::discard`]).
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

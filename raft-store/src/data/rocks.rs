@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -19,13 +20,12 @@ use super::engine::DataEngine;
 use super::incoming::Incoming;
 use super::memory::{RECENT_BYTES, SharedMemory};
 use super::reader::{RocksReader, Unreadable, range_options, rows};
-use super::recent::Recent;
+use super::recent::{Recent, RowMap};
 use super::reclaim::Reclaimer;
 use super::tuning;
 use super::view::Failure;
 use crate::blocking::blocking;
 use crate::log::tables::TablesPlace;
-use crate::obsolete::Watch;
 use crate::rocks::{open_patiently, rocks_batch, rocks_engine, size_bytes};
 
 /// How many bytes of rows may be on their way while rows come in bulk. Those are not written again soon, so that it would only take memory to keep them.
@@ -41,15 +41,13 @@ const READ_ONLY_FILES: i32 = 256;
 pub(crate) struct RocksData {
     rows: Arc<RocksRows>,
     memory: SharedMemory,
-    /// Carries rows to RocksDB.
-    carrier: Mutex<Option<JoinHandle<()>>>,
+    /// Started by the first write-back, and stopped when the database closes.
+    worker: Mutex<Option<WriteBackWorker>>,
     reclaimer: Arc<Reclaimer>,
     /// Where the log may have tables that come here.
     log_tables: TablesPlace,
     /// Whether rows come in bulk and no client can read them yet.
     loading: AtomicBool,
-    /// None: it is only read.
-    _obsolete: Option<Watch>,
 }
 
 struct RocksRows {
@@ -81,22 +79,13 @@ impl RocksData {
 
     fn new(db: DB, memory: &SharedMemory, log_tables: TablesPlace, is_live: bool) -> Self {
         memory.open.fetch_add(1, Ordering::Relaxed);
-        let _obsolete = is_live.then(|| Watch::new(db.path()));
         let db = Arc::new(db);
         let reclaimer = Reclaimer::new(db.clone(), memory);
-        let incoming = Incoming::new(db.clone(), memory.written.clone(), reclaimer.clone());
+        let incoming = Incoming::new(db.clone(), reclaimer.clone());
         let (recent, carrying) = Default::default();
         let rows = Arc::new(RocksRows { db, recent, incoming, carrying, caches: is_live });
         let loading = AtomicBool::new(false);
-        Self {
-            rows,
-            memory: memory.clone(),
-            carrier: Mutex::new(None),
-            reclaimer,
-            log_tables,
-            loading,
-            _obsolete,
-        }
+        Self { rows, memory: memory.clone(), worker: Mutex::new(None), reclaimer, log_tables, loading }
     }
 
     /// With how many bytes recent rows go on.
@@ -120,19 +109,42 @@ impl RocksData {
             }
             recent.leave()
         };
-        let rows = self.rows.clone();
-        let carry = move || {
-            drop(outdated);
-            let _carrying = rows.carrying.lock();
-            // What fails is kept in the rows, and the next write says it.
-            let _ = rows.carry();
-        };
-        let started = std::thread::Builder::new().name("flotilla-rows".to_owned()).spawn(carry);
-        match started {
-            Ok(carrier) => drop(self.carrier.lock().replace(carrier)),
-            Err(_) => self.rows.settle()?,
+        let mut worker = self.worker.lock();
+        if worker.is_none() {
+            *worker = WriteBackWorker::start(self.rows.clone()).ok();
         }
+        let Some(worker) = &*worker else { return self.rows.settle() };
+        // If the channel is full, the pending wake-up writes this generation too.
+        let _ = worker.wake.try_send(outdated);
         Ok(())
+    }
+}
+
+/// The thread that writes a database's immutable cache generation back to RocksDB.
+struct WriteBackWorker {
+    /// Wakes the thread, and gives it an outdated generation to free off the write path.
+    wake: SyncSender<Option<Arc<RowMap>>>,
+    thread: JoinHandle<()>,
+}
+
+impl WriteBackWorker {
+    fn start(rows: Arc<RocksRows>) -> std::io::Result<Self> {
+        let (wake, woken) = sync_channel(1);
+        let run = move || {
+            for outdated in woken {
+                drop(outdated);
+                let _carrying = rows.carrying.lock();
+                // A failure is recorded in the cache, and the next write reports it.
+                let _ = rows.carry();
+            }
+        };
+        let thread = std::thread::Builder::new().name("flotilla-cache".to_owned()).spawn(run)?;
+        Ok(Self { wake, thread })
+    }
+
+    fn stop(self) {
+        drop(self.wake);
+        let _ = self.thread.join();
     }
 }
 
@@ -140,9 +152,9 @@ impl Drop for RocksData {
     fn drop(&mut self) {
         // Whoever opens these files again need not apply these rows again; if it fails he must, and can.
         let _ = self.rows.settle();
-        if let Some(carrier) = self.carrier.get_mut().take() {
-            // The database is closed when this returns, so the last one that uses it may not be the carrier.
-            let _ = carrier.join();
+        if let Some(worker) = self.worker.get_mut().take() {
+            // The database must be closed when this returns, so the worker must drop its handle first.
+            worker.stop();
         }
         self.rows.incoming.close();
         self.reclaimer.close();
@@ -242,7 +254,7 @@ impl Engine for RocksData {
         {
             let mut recent = self.rows.recent.write();
             recent.sound()?;
-            self.memory.written.add(recent.rows.extend(batch));
+            recent.rows.extend(batch);
             if recent.rows.bytes() <= *RECENT_BYTES.start() {
                 return Ok(());
             }
@@ -286,10 +298,7 @@ impl DataEngine for RocksData {
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
         self.rows.settle()?;
         let checkpoint = Checkpoint::new(&self.rows.db).map_err(rocks_engine("begin a checkpoint"))?;
-        checkpoint.create_checkpoint(dir).map_err(rocks_engine("write a checkpoint"))?;
-        // Checkpoints follow the log, so about as often as a write buffer fills; and no client waits here for RocksDB's lock.
-        self.memory.written.look_for_backlog(&self.rows.db);
-        Ok(())
+        checkpoint.create_checkpoint(dir).map_err(rocks_engine("write a checkpoint"))
     }
 
     fn discard(&self, ranges: &[(Bytes, Bytes)]) -> Result<(), EngineError> {

@@ -5,7 +5,6 @@
 
 use rocksdb::{BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBufferManager};
 
-use crate::gentle::Written;
 use crate::rocks::common_options;
 
 const WRITE_BUFFER_BYTES: usize = 32 * 1024 * 1024;
@@ -52,7 +51,7 @@ pub(crate) fn bulk_options() -> Options {
 }
 
 /// For a data database that shares its memory with others.
-pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager, written: &Written) -> Options {
+pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager) -> Options {
     let mut table = table_options();
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
@@ -73,7 +72,6 @@ pub(crate) fn options(cache: &Cache, buffers: &WriteBufferManager, written: &Wri
     options.set_bottommost_compression_type(DBCompressionType::Zstd);
     let [window_bits, level, strategy, dictionary_bytes] = BOTTOMMOST_ZSTD;
     options.set_bottommost_compression_options(window_bits, level, strategy, dictionary_bytes, true);
-    written.pace_compactions(&mut options);
     options.set_keep_log_file_num(2);
     options
 }

@@ -49,7 +49,8 @@ impl Applied {
         let Some(stored) = rows.get(APPLIED_KEY)? else { return Ok(Self::default()) };
         let failed = |error| EngineError::new("read how far the rows were applied", error);
         let state: AppliedState = unseal(APPLIED_KEY, &stored).map_err(failed)?;
-        let membership: pb::StoredMembership = state.membership.unwrap_or_default();
+        let missing = || EngineError::corrupt("the applied state has no membership");
+        let membership: pb::StoredMembership = state.membership.ok_or_else(missing)?;
         let membership = convert::stored_membership_from(membership)
             .map_err(|error| EngineError::new("read the members", error))?;
         Ok(Self { last: state.last.as_ref().map(convert::log_id_from), membership })

@@ -29,7 +29,6 @@ use crate::log::store::LogStore;
 use crate::net::handler::{GroupHandler, Heard};
 use crate::net::link::Links;
 use crate::net::sst_staging::Stager;
-use crate::net::voters::Voters;
 use crate::raft_types::{C, Runtime};
 use crate::store::Store;
 
@@ -45,7 +44,7 @@ impl<M: StateMachine> Group<M> {
         let config = Arc::new(raft_config(id.to_string(), &timings)?);
         let (claim, faults) = (store.claim(id)?, env.faults.clone());
         let (log, replica) = open_storage::<M>(id, machine, store, limits.tail_bytes_max, &faults).await?;
-        let links = links_of(id, &log, store, env, &timings);
+        let links = links_of(id, store, env, &timings);
         let (clocks, followers) = (links.clocks.clone(), links.followers.clone());
         let state_machine = RaftStateMachineImpl { replica: replica.clone(), log: log.clone() };
         let raft = Raft::new(id.member, config, links.clone(), LogStore(log.clone()), state_machine);
@@ -108,13 +107,7 @@ impl<M: StateMachine> Group<M> {
 }
 
 /// The ways to the other members.
-fn links_of(
-    id: ReplicaId,
-    log: &Arc<ReplicaLog>,
-    store: &Store,
-    env: &Environment,
-    timings: &RaftTimings,
-) -> Links {
+fn links_of(id: ReplicaId, store: &Store, env: &Environment, timings: &RaftTimings) -> Links {
     Links {
         network: env.network.clone(),
         cluster: store.identity().cluster,
@@ -127,7 +120,6 @@ fn links_of(
         spawner: env.spawner.clone(),
         clocks: Arc::default(),
         followers: Arc::default(),
-        voters: Arc::new(Voters::new(log)),
         laggards: Arc::default(),
         faults: env.faults.clone(),
     }

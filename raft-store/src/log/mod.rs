@@ -15,7 +15,6 @@
 pub(crate) mod engine;
 pub(crate) mod keys;
 pub(crate) mod mark;
-mod readahead;
 pub(crate) mod record;
 pub(crate) mod replica;
 pub(crate) mod rocks;

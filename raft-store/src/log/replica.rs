@@ -130,12 +130,6 @@ impl ReplicaLog {
         next(&self.state.lock().last)
     }
 
-    /// Whether this very entry is here.
-    pub fn holds(&self, id: &LogId) -> bool {
-        let found = self.read(id.index..id.index.saturating_add(1), usize::MAX);
-        found.is_ok_and(|found| found.first().is_some_and(|entry| entry.log_id == *id))
-    }
-
     /// The failure to find an entry that should be there.
     pub fn missing(&self, index: u64) -> io::Error {
         missing(self.id, index)

@@ -6,18 +6,14 @@ use std::path::Path;
 
 use bytes::Bytes;
 use flotilla_types::WriteBatch;
-use parking_lot::Mutex;
 use rocksdb::{
     DB, DBCompressionType, DBRecoveryMode, Direction, IteratorMode, Options, ReadOptions, WriteOptions,
 };
 
 use super::engine::{LogEngine, Visit};
 use super::keys::LogKey;
-use super::readahead::Readahead;
 use super::tables::{Tables, TablesPlace, is_table};
 use super::wal;
-use crate::gentle::Written;
-use crate::obsolete::Watch;
 use crate::rocks::{common_options, open_patiently, rocks_batch, rocks_io};
 
 /// Small write buffers: only a rotated WAL is recycled, and overwriting a file syncs twice as fast as growing one.
@@ -42,20 +38,16 @@ pub(crate) struct RocksLog {
     tables: Tables,
     db: DB,
     fsync: bool,
-    written: Written,
-    readahead: Mutex<Readahead>,
-    _obsolete: Watch,
 }
 
 impl RocksLog {
-    /// Opens or creates it. Without `fsync` a power cut loses acknowledged writes. `written` is the node's: all compactions share threads.
-    pub fn open(dir: &Path, fsync: bool, place: &TablesPlace, written: Written) -> io::Result<Self> {
+    /// Opens or creates it. Without `fsync` a power cut loses acknowledged writes.
+    pub fn open(dir: &Path, fsync: bool, place: &TablesPlace) -> io::Result<Self> {
         // Without syncs, pages may reach the disk in any order.
         if fsync {
             wal::check(dir)?;
         }
-        let db =
-            open_patiently(|| DB::open(&options(write_buffer_bytes(), &written), dir)).map_err(rocks_io)?;
+        let db = open_patiently(|| DB::open(&options(write_buffer_bytes()), dir)).map_err(rocks_io)?;
         let has_entry = |table: &[u8]| match LogKey::decode(table) {
             Some(LogKey::Table(replica, index, _)) => {
                 let entry = db.get(LogKey::Entry(replica, index).encode()).map_err(rocks_io)?;
@@ -64,8 +56,7 @@ impl RocksLog {
             _ => Ok(false),
         };
         let tables = Tables::open(dir, fsync, place, has_entry)?;
-        let readahead = Mutex::new(Readahead::new(dir));
-        Ok(Self { tables, db, fsync, written, readahead, _obsolete: Watch::new(dir) })
+        Ok(Self { tables, db, fsync })
     }
 }
 
@@ -76,7 +67,7 @@ fn write_buffer_bytes() -> usize {
     WRITE_BUFFER_BYTES - WRITE_BUFFER_SPREAD_BYTES as usize + random as usize
 }
 
-fn options(write_buffer_bytes: usize, written: &Written) -> Options {
+fn options(write_buffer_bytes: usize) -> Options {
     let mut options = common_options();
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
@@ -86,8 +77,6 @@ fn options(write_buffer_bytes: usize, written: &Written) -> Options {
     options.set_level_zero_file_num_compaction_trigger(LEVEL_ZERO_FILES);
     options.set_level_zero_slowdown_writes_trigger(4 * LEVEL_ZERO_FILES);
     options.set_level_zero_stop_writes_trigger(8 * LEVEL_ZERO_FILES);
-    // A merge reads all the entries that are purged, too: hundreds of megabytes, from the disk that every commit waits for.
-    written.pace_compactions(&mut options);
     options.set_recycle_log_file_num(WRITE_BUFFERS as usize);
     // What follows the first bad record was never acknowledged, or else `wal` or the mark tells.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
@@ -121,11 +110,7 @@ impl LogEngine for RocksLog {
         let outdated = self.tables.take(&mut batch)?;
         let mut options = WriteOptions::default();
         options.set_sync(self.fsync);
-        let rows = rocks_batch(&batch);
-        let bytes = rows.size_in_bytes();
-        self.db.write_opt(rows, &options).map_err(rocks_io)?;
-        self.written.add_log(bytes);
-        self.readahead.lock().written(bytes);
+        self.db.write_opt(rocks_batch(&batch), &options).map_err(rocks_io)?;
         self.tables.remove(outdated);
         Ok(())
     }
@@ -145,7 +130,7 @@ mod tests {
     fn buffers_that_differ_a_little_are_full_at_different_writes() {
         let writes_until_full = |more: usize| {
             let dir = tempfile::tempdir().unwrap();
-            let options = options(WRITE_BUFFER_BYTES + more * 200_000, &Written::default());
+            let options = options(WRITE_BUFFER_BYTES + more * 200_000);
             let db = DB::open(&options, dir.path()).unwrap();
             (0..10_000u32).position(|key| {
                 db.put(key.to_be_bytes(), [7; 4000]).unwrap();

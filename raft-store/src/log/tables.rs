@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::keys::TABLE;
-use crate::unlink;
 
 /// The directory beside the log's own files.
 const DIR: &str = "tables";
@@ -69,7 +68,7 @@ impl AsRef<[u8]> for Staged {
 impl Drop for Staged {
     fn drop(&mut self) {
         // What stays goes at the next start.
-        let _ = self.1.take(&self.0).map(|path| unlink::remove_file(&path));
+        let _ = self.1.take(&self.0).map(fs::remove_file);
     }
 }
 
@@ -215,7 +214,7 @@ impl Tables {
     pub fn remove(&self, keys: BTreeSet<Bytes>) {
         for key in keys {
             self.bytes.lock().remove(&key);
-            if let Err(error) = unlink::remove_file(&self.dir.join(file_name(&key)))
+            if let Err(error) = fs::remove_file(self.dir.join(file_name(&key)))
                 && error.kind() != io::ErrorKind::NotFound
             {
                 tracing::warn!(%error, "cannot remove a table of the log, the next start will");

@@ -16,7 +16,7 @@ use std::path::Path;
 use std::{fs, io};
 
 pub(crate) const BLOCK_BYTES: usize = 32 * 1024;
-pub(super) const HEAD_BYTES: usize = 11;
+const HEAD_BYTES: usize = 11;
 /// The kinds of fragments that a record begins with: all of it, or its first piece.
 const BEGINNINGS: [u8; 2] = [5, 6];
 
@@ -39,7 +39,7 @@ pub(crate) fn check(dir: &Path) -> io::Result<()> {
 }
 
 /// The number of a WAL: a later one has a greater one. None: it is another file.
-pub(super) fn number(path: &Path) -> Option<u64> {
+fn number(path: &Path) -> Option<u64> {
     path.file_name().and_then(OsStr::to_str)?.strip_suffix(".log")?.parse().ok()
 }
 

@@ -75,7 +75,7 @@ impl Hearing {
         self.several = message.heartbeats.len() > 1;
         // A node has one for each group at most, and one for the controller.
         for pb::Heartbeat { number, request } in message.heartbeats.into_iter().take(GROUPS_MAX + 1) {
-            let listener = self.server.listener(request.unwrap_or_default()).ok();
+            let listener = request.and_then(|request| self.server.listener(request).ok());
             if let Some(listener) = &listener {
                 self.heard.insert(listener.replica, Instant::now());
             }

@@ -27,9 +27,7 @@ use tonic::{Code, Status};
 use super::clocks::Clocks;
 use super::exchange::Ways;
 use super::followers::{Followers, follows};
-use super::heartbeat::Heartbeats;
 use super::laggards::Laggards;
-use super::voters::Voters;
 use crate::convert::{self, Route};
 use crate::data::snapshot::SnapshotHandle;
 use crate::group::options::RaftTimings;
@@ -66,8 +64,6 @@ pub(crate) struct Links {
     pub clocks: Arc<Clocks>,
     /// Where to note who answers heartbeats and appends.
     pub followers: Arc<Followers>,
-    /// Where to note what the others say with their votes.
-    pub voters: Arc<Voters>,
     /// Where to note who gets a snapshot.
     pub laggards: Arc<Laggards>,
     pub faults: Faults,
@@ -75,15 +71,7 @@ pub(crate) struct Links {
 
 impl Links {
     pub fn link(&self, to: MemberId, peer: &Peer, heartbeat: bool) -> Link {
-        Link {
-            links: self.clone(),
-            to,
-            peer: peer.clone(),
-            heartbeat,
-            alone: false,
-            heartbeats: None,
-            pause: Duration::ZERO,
-        }
+        Link { links: self.clone(), to, peer: peer.clone(), heartbeat, pause: Duration::ZERO }
     }
 }
 
@@ -106,10 +94,6 @@ pub(crate) struct Link {
     pub peer: Peer,
     /// Whether it carries heartbeats only.
     heartbeat: bool,
-    /// Whether they cannot go with those of other groups: the member's node is of an earlier version.
-    pub alone: bool,
-    /// The stream that they take then, once one is open.
-    pub heartbeats: Option<Heartbeats>,
     /// To wait before the next stream. Grows with every stream that gets no answer: openraft's own backoff comes
     /// before the first request, but a peer that is not there refuses the stream before that.
     pub pause: Duration,
@@ -236,8 +220,9 @@ impl RaftNetworkV2<C> for Link {
         let (term, number) = (rpc.vote.leader_id.term, self.links.followers.number());
         let sent = Instant::now();
         let request = convert::append(&rpc, Some(self.route()));
-        let reply = super::heartbeat::send(self, request);
-        let reply = tokio::time::timeout(timeout, Box::pin(reply)).await.map_err(|_| late)??;
+        let reply = Box::pin(super::exchange::ask(self, &request));
+        let reply = tokio::time::timeout(timeout, reply).await.map_err(|_| late)?;
+        let reply = reply.map_err(|status| rpc_error(&status))?;
         self.links.clocks.heard(self.to, reply.clock_ms, sent);
         let answer = convert::append_reply_from(reply).map_err(malformed)?;
         if follows(&answer) {
@@ -270,12 +255,7 @@ impl RaftNetworkV2<C> for Link {
         rpc: VoteRequest<C>,
         _option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        let vote = rpc.vote;
-        let (answer, _) = self.ask(rpc, false).await?;
-        if answer.vote_granted {
-            self.links.voters.voted(self.to, vote, answer.last_log_id);
-        }
-        Ok(answer)
+        self.ask(rpc, false).await.map(|(answer, _)| answer)
     }
 
     async fn pre_vote(

@@ -52,28 +52,8 @@ struct Sent {
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Opens a stream that carries `input`, unless that only asks what the member has said with its vote.
+/// Opens a stream that carries `input`.
 pub(crate) async fn open<'s, S>(link: &'s mut Link, input: S) -> Result<BoxStream<'s, Answer>, RPCError<C>>
-where
-    S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
-{
-    let (mut input, mut taken) = (input.fuse(), Vec::<AppendEntriesRequest<C>>::new());
-    if let Some(voted) = link.links.voters.take(link.to) {
-        taken.extend(input.next().await);
-        // Who looks for a common entry sends some entries and nothing behind them. All else must reach the member.
-        let rest = futures::FutureExt::now_or_never(input.next());
-        let ends = matches!(rest, Some(None));
-        taken.extend(rest.flatten());
-        let question = taken.first().filter(|request| ends && !request.entries.is_empty());
-        if let Some(last) = question.and_then(|request| link.links.voters.answer(voted, request)) {
-            let answer: Answer = Ok(Ok(Some(last)));
-            return Ok(stream::iter([answer]).boxed());
-        }
-    }
-    connect(link, stream::iter(taken).chain(input)).await
-}
-
-async fn connect<'s, S>(link: &'s mut Link, input: S) -> Result<BoxStream<'s, Answer>, RPCError<C>>
 where
     S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
 {

@@ -50,7 +50,7 @@ async fn a_directory_that_is_not_the_nodes_own() {
     let identity = Path::new(&dir).join("identity");
     let genuine = std::fs::read(&identity).expect("every directory has one");
     std::fs::write(&identity, newer(&genuine)).expect("it can be written");
-    refused_node(&arguments, &["format 4", "knows 3", &dir]).await;
+    refused_node(&arguments, &["format 5", "knows 4", &dir]).await;
     std::fs::write(&identity, [&genuine[..1], b"?", &genuine[2..]].concat()).expect("it can be written");
     refused_node(&arguments, &["corrupt", "identity"]).await;
     std::fs::write(&identity, genuine).expect("it can be written");
@@ -61,12 +61,12 @@ async fn a_directory_that_is_not_the_nodes_own() {
     cluster.finish().await;
 }
 
-/// An identity as format 4 would write it: the CRC32C of the file's name and the message, then the message, which begins
+/// An identity as format 5 would write it: the CRC32C of the file's name and the message, then the message, which begins
 /// with the format.
 fn newer(genuine: &[u8]) -> Vec<u8> {
     let mut message = genuine[4..].to_vec();
-    assert_eq!(message[..2], [0x08, 3], "the message begins with format 3");
-    message[1] = 4;
+    assert_eq!(message[..2], [0x08, 4], "the message begins with format 4");
+    message[1] = 5;
     let mut sealed = crc32c(&[b"identity", &message[..]].concat()).to_le_bytes().to_vec();
     sealed.extend(message);
     sealed
