@@ -45,6 +45,7 @@ pub fn group_options<M: StateMachine>(
         heartbeat_ms: settings.heartbeat_ms,
         election_ms_min: settings.election_min_ms,
         election_ms_max: settings.election_max_ms,
+        linger_ms_max: settings.linger_ms,
         ..RaftTimings::default()
     };
     // No more is kept than a snapshot would cover, so that small settings (in tests) mean what they say.

@@ -48,6 +48,9 @@ pub struct Settings {
     pub election_min_ms: u64,
     /// The longest one; also the leader's lease.
     pub election_max_ms: u64,
+    /// How long a leader with at least 8 concurrent writes may hold back a small log entry, so that more
+    /// writes share it. 0 turns that off.
+    pub linger_ms: u64,
     /// A snapshot is taken, and the log before it dropped, after at most so many entries...
     pub snapshot_log_entries: u64,
     /// ... or so many bytes of log.
@@ -89,6 +92,7 @@ impl Default for Settings {
             heartbeat_ms: 100,
             election_min_ms: 300,
             election_max_ms: 650,
+            linger_ms: flotilla_raft_store::RaftTimings::default().linger_ms_max,
             snapshot_log_entries: 200_000,
             snapshot_log_bytes: GroupLimits::default().snapshot_log_bytes,
             chunk_bytes: MESSAGE_BYTES_MAX / 4,
@@ -133,6 +137,7 @@ impl Settings {
     pub fn validate(&self) -> Result<(), OptionsError> {
         let s = self;
         check("heartbeat_ms", s.heartbeat_ms, (5..=10_000).contains(&s.heartbeat_ms), "must be 5 to 10000")?;
+        check("linger_ms", s.linger_ms, s.linger_ms <= 100, "must be 0 to 100")?;
         let min_ok = s.election_min_ms >= 2 * s.heartbeat_ms && s.election_min_ms <= 60_000;
         check(
             "election_min_ms",

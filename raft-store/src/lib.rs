@@ -34,6 +34,7 @@ mod files;
 pub mod fuzzing;
 mod group;
 mod ids;
+mod invariants;
 mod log;
 mod net;
 mod raft_types;
@@ -42,10 +43,8 @@ mod runtime;
 mod store;
 #[cfg(test)]
 mod suite_test;
-#[cfg(test)]
-#[allow(dead_code)]
-#[path = "../tests/common/machine.rs"]
-mod test_machine;
+#[doc(hidden)]
+pub mod test_machine;
 
 pub use blocking::blocking;
 pub use data::engine::DataEngine;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use flotilla_types::MemberId;
 use openraft::alias;
 
+use crate::data::state_machine::RaftStateMachineImpl;
 use crate::ids::Peer;
 use crate::runtime::Tokio;
 
@@ -28,6 +29,7 @@ openraft::declare_raft_types!(
 );
 
 pub(crate) type C = TypeConfig;
+pub(crate) type Raft = openraft::Raft<C, RaftStateMachineImpl>;
 pub(crate) type LogId = alias::LogIdOf<C>;
 pub(crate) type Vote = alias::VoteOf<C>;
 pub(crate) type Entry = alias::EntryOf<C>;

@@ -27,33 +27,42 @@ use crate::test_machine::Kv;
 
 struct Builder {
     tail_bytes_max: usize,
+    allows_gaps: bool,
 }
 
-impl StoreBuilder<C, LogStore, RaftStateMachineImpl<Kv>, (TempDir, Arc<Store>)> for Builder {
+/// A builder for openraft's suite, which leaves gaps in the log.
+fn suite(tail_bytes_max: usize) -> Builder {
+    Builder { tail_bytes_max, allows_gaps: true }
+}
+
+const STRICT: Builder = Builder { tail_bytes_max: 1 << 20, allows_gaps: false };
+
+impl StoreBuilder<C, LogStore, RaftStateMachineImpl, (TempDir, Arc<Store>)> for Builder {
     async fn build(
         &self,
-    ) -> Result<((TempDir, Arc<Store>), LogStore, RaftStateMachineImpl<Kv>), StorageError<C>> {
+    ) -> Result<((TempDir, Arc<Store>), LogStore, RaftStateMachineImpl), StorageError<C>> {
         let dir = tempfile::tempdir().expect("temporary directory");
         let options = StoreOptions::new(dir.path(), ClusterId(7), NodeId(1));
         let store = Store::open(options, &Environment::real()).expect("store");
         let id = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(1) };
         let log = ReplicaLog::open(id, store.log.clone(), store.writer.clone(), self.tail_bytes_max);
         let (replica_dir, db) = ReplicaDir::open(store.replica_path(id), store.disk.clone()).expect("data");
-        let mut replica = Replica::open(id, (), replica_dir, db).expect("replica");
-        replica.allows_gaps = true;
+        let mut replica = Replica::<Kv>::open(id, (), replica_dir, db).expect("replica");
+        replica.allows_gaps = self.allows_gaps;
         let log = Arc::new(log.expect("log"));
-        Ok(((dir, store), LogStore(log.clone()), RaftStateMachineImpl { replica: Arc::new(replica), log }))
+        let log_store = LogStore { log: log.clone(), checked_against: None };
+        Ok(((dir, store), log_store, RaftStateMachineImpl { replica: Arc::new(replica), log }))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn openrafts_storage_suite_with_a_tail() {
-    Runtime::scope(1, Suite::test_all(Builder { tail_bytes_max: 1 << 20 })).await.expect("suite");
+    Runtime::scope(1, Suite::test_all(suite(1 << 20))).await.expect("suite");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn openrafts_storage_suite_without_a_tail() {
-    Runtime::scope(1, Suite::test_all(Builder { tail_bytes_max: 0 })).await.expect("suite");
+    Runtime::scope(1, Suite::test_all(suite(0))).await.expect("suite");
 }
 
 fn entry(index: u64) -> Entry {
@@ -63,15 +72,12 @@ fn entry(index: u64) -> Entry {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_is_neither_read_nor_applied() {
-    let (_store, mut log, machine) = Builder { tail_bytes_max: 1 << 20 }.build().await.expect("build");
-    log.0.append([entry(0)], Done::Nobody);
-    log.0.append([entry(2), entry(3)], Done::Nobody);
+    let (_store, mut log, mut machine) = STRICT.build().await.expect("build");
+    log.log.append([entry(0)], Done::Nobody);
+    log.log.append([entry(2), entry(3)], Done::Nobody);
     let read: Vec<_> = log.entries_stream(0..4).await.collect().await;
     assert!(matches!(&read[..], [Err(_)]), "{read:?}");
     assert!(log.limited_get_log_entries(1, 4).await.is_err());
-    let mut replica = Arc::into_inner(machine.replica).expect("the only owner");
-    replica.allows_gaps = false;
-    let mut machine = RaftStateMachineImpl { replica: Arc::new(replica), log: machine.log };
     let apply = |indexes: &[u64]| {
         stream::iter(indexes.iter().map(|index| Ok((entry(*index), None))).collect::<Vec<_>>())
     };
@@ -83,16 +89,16 @@ async fn a_gap_is_neither_read_nor_applied() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vote_is_synced_and_its_success_comes_with_the_next_entry() {
-    let (store, log, _machine) = Builder { tail_bytes_max: 1 << 20 }.build().await.expect("build");
+    let (store, log, _machine) = STRICT.build().await.expect("build");
     let id = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(1) };
     let vote = |committed| pb::Vote { term: 2, member: 3, committed };
     let stored = || read_state(&*store.1.log, id).expect("it can be read").and_then(|state| state.vote);
     for committed in [false, true] {
-        log.0.save_vote(vote_from(&vote(committed))).await.expect("saved");
+        log.log.save_vote(vote_from(&vote(committed))).await.expect("saved");
         assert_eq!(stored(), Some(vote(false)));
-        assert_eq!(log.0.bounds().vote, Some(vote_from(&vote(committed))));
+        assert_eq!(log.log.bounds().vote, Some(vote_from(&vote(committed))));
     }
-    log.0.append([entry(0)], Done::Nobody);
+    log.log.append([entry(0)], Done::Nobody);
     // What was queued before is on disk as well then.
     store.1.writer.write(Vec::new()).await.expect("written");
     assert_eq!(stored(), Some(vote(true)));
@@ -100,14 +106,14 @@ async fn a_vote_is_synced_and_its_success_comes_with_the_next_entry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_received_snapshot_is_checked_before_it_is_kept() {
-    let (_store, _log, mut machine) = Builder { tail_bytes_max: 0 }.build().await.expect("build");
+    let (_store, _log, mut machine) = suite(0).build().await.expect("build");
     machine.apply(stream::iter([Ok((entry(0), None))])).await.expect("apply");
     let snapshot = machine.replica.build_snapshot().expect("a snapshot");
     machine.replica.verify_snapshot(&snapshot, &CancellationToken::new()).expect("sound");
     let copy = |name: &str, meta| {
-        let path = machine.replica.dir.path().join(name);
+        let path = machine.replica.dir().path().join(name);
         crate::data::dir::copy_database(&crate::files::SystemFiles, snapshot.path(), &path).expect("copy");
-        StoredSnapshot { meta, guard: machine.replica.dir.guard(path) }
+        StoredSnapshot { meta, guard: machine.replica.dir().guard(path) }
     };
     let other =
         copy("tmp-other", SnapshotMeta { last_log_id: Some(entry(1).log_id), ..snapshot.meta.clone() });

@@ -29,6 +29,10 @@ pub struct SettingFlags {
     /// The longest one; also the leader's lease
     #[arg(long, env = "FLOTILLA_ELECTION_MAX_MS", value_name = "MS")]
     election_max_ms: Option<u64>,
+    /// Longest time for which a leader with at least 8 concurrent writes holds back a small log entry, so
+    /// that more writes share it; 0 turns that off [default: 3]
+    #[arg(long, env = "FLOTILLA_LINGER_MS", value_name = "MS")]
+    linger_ms: Option<u64>,
     /// Take a snapshot, and drop the log before it, after at most so many entries
     #[arg(long, env = "FLOTILLA_SNAPSHOT_LOG_ENTRIES", value_name = "N")]
     snapshot_log_entries: Option<u64>,

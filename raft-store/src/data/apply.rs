@@ -13,6 +13,7 @@ use prost::Message;
 use super::engine::closed;
 use super::view::{Applied, MACHINE_KEYS, MachineRows, Replica, View};
 use crate::blocking::blocking;
+use crate::invariants;
 use crate::log::keys::LogKey;
 use crate::raft_types::{C, Commands, Payload, Responses, StoredMembership};
 
@@ -92,6 +93,7 @@ impl<M: StateMachine> Replica<M> {
     fn apply_round(&self, round: Round) -> Result<Answers, EngineError> {
         let before = self.view.read().clone();
         let mut machine = M::clone(&before.machine);
+        let applied_before = before.applied.last;
         let mut applied = before.applied;
         let mut answers = Answers::with_capacity(round.entries.len());
         let rows = MachineRows(before.db.engine.latest());
@@ -100,7 +102,9 @@ impl<M: StateMachine> Replica<M> {
         for (entry, responder) in round.entries {
             if !self.allows_gaps {
                 check_order(&applied, entry.log_id.index)?;
+                debug_assert_eq!(invariants::entries_follow(applied.last, [entry.log_id]), Ok(()));
             }
+            debug_assert!(table.is_none(), "an entry with an SST must end its apply batch");
             let responses = match entry.payload {
                 Payload::Blank => Responses::default(),
                 Payload::Membership(members) => {
@@ -144,6 +148,7 @@ impl<M: StateMachine> Replica<M> {
             if !Arc::ptr_eq(&view.db, &db) {
                 return Err(closed());
             }
+            assert_eq!(view.applied.last, applied_before, "two writers changed the applied state at once");
             db.engine.write(batch)?;
             std::mem::replace(&mut *view, after)
         };

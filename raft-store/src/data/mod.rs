@@ -23,6 +23,7 @@ mod bulk;
 pub(crate) mod dir;
 mod discard;
 pub(crate) mod engine;
+pub(crate) mod erased;
 mod incoming;
 pub(crate) mod memory;
 pub(crate) mod pin;

@@ -16,6 +16,7 @@ use super::view::{Applied, MachineRows, Replica};
 use crate::convert;
 use crate::error::StoreError;
 use crate::files::{Files, sync_name, write_durably};
+use crate::invariants;
 use crate::log::record::{seal, unseal};
 use crate::raft_types::SnapshotMeta;
 
@@ -168,6 +169,8 @@ impl<M: StateMachine> Replica<M> {
     /// Makes the snapshot in `data` the replica's state: everything before it is gone, readers that hold the old
     /// database keep it until they are done.
     pub fn install_snapshot(&self, meta: &SnapshotMeta, data: &StoredSnapshot) -> io::Result<()> {
+        let applied_next = *self.applied_next.borrow();
+        invariants::enforce(self.id, invariants::snapshot_advances(meta.last_log_id, applied_next))?;
         let snapshot = self.own_snapshot(meta, data)?;
         let db = self.dir.adopt(snapshot.path()).map_err(io::Error::other)?;
         mutants::forget_sessions(&*db.engine);

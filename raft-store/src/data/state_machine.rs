@@ -3,14 +3,13 @@
 use std::io;
 use std::sync::Arc;
 
-use flotilla_types::StateMachine;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{RaftSnapshotBuilder, Snapshot};
 
 use super::apply::Round;
+use super::erased::ErasedReplica;
 use super::snapshot::SnapshotHandle;
-use super::view::Replica;
 use crate::blocking::blocking;
 use crate::error::engine_io;
 use crate::log::replica::ReplicaLog;
@@ -19,17 +18,17 @@ use crate::raft_types::{C, LogId, SnapshotMeta, StoredMembership};
 type RaftSnapshot = openraft::alias::SnapshotOf<C, SnapshotHandle>;
 
 /// A replica's applied state, as openraft drives it.
-pub(crate) struct RaftStateMachineImpl<M: StateMachine> {
-    pub replica: Arc<Replica<M>>,
+pub(crate) struct RaftStateMachineImpl {
+    pub replica: Arc<dyn ErasedReplica>,
     pub log: Arc<ReplicaLog>,
 }
 
-impl<M: StateMachine> RaftStateMachine<C> for RaftStateMachineImpl<M> {
+impl RaftStateMachine<C> for RaftStateMachineImpl {
     type SnapshotData = SnapshotHandle;
-    type SnapshotBuilder = Builder<M>;
+    type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let applied = self.replica.view.read().applied.clone();
+        let applied = self.replica.applied();
         Ok((applied.last, applied.membership))
     }
 
@@ -60,7 +59,7 @@ impl<M: StateMachine> RaftStateMachine<C> for RaftStateMachineImpl<M> {
         }
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder<M> {
+    async fn get_snapshot_builder(&mut self) -> Builder {
         Builder(self.replica.clone())
     }
 
@@ -69,15 +68,15 @@ impl<M: StateMachine> RaftStateMachine<C> for RaftStateMachineImpl<M> {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
-        let current = self.replica.snapshot.lock().clone();
+        let current = self.replica.latest_snapshot();
         Ok(current.map(|snapshot| Snapshot { meta: snapshot.meta.clone(), snapshot }))
     }
 }
 
 /// Builds one snapshot, in a task of its own.
-pub(crate) struct Builder<M: StateMachine>(Arc<Replica<M>>);
+pub(crate) struct Builder(Arc<dyn ErasedReplica>);
 
-impl<M: StateMachine> RaftSnapshotBuilder<C> for Builder<M> {
+impl RaftSnapshotBuilder<C> for Builder {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {

@@ -14,23 +14,22 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_types::{MemberId, StateMachine};
+use flotilla_types::MemberId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::VoteRequest;
-use openraft::{ChangeMembers, Raft, ServerState};
+use openraft::{ChangeMembers, ServerState};
 use tokio::time::sleep_until;
 
 use super::heartbeat::moment_in;
-use crate::data::state_machine::RaftStateMachineImpl;
 use crate::ids::Peer;
 use crate::net::link::Links;
-use crate::raft_types::{C, LogId, Vote};
+use crate::raft_types::{LogId, Raft, Vote};
 
 /// How often to ask.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Looks after the others while this replica leads. Runs until it stops.
-pub(crate) async fn watch<M: StateMachine>(raft: Raft<C, RaftStateMachineImpl<M>>, links: Links) {
+pub(crate) async fn watch(raft: Raft, links: Links) {
     let mut server = raft.server_metrics();
     let (mut half_way, mut told) = (None, BTreeSet::new());
     loop {
@@ -56,7 +55,7 @@ pub(crate) async fn watch<M: StateMachine>(raft: Raft<C, RaftStateMachineImpl<M>
 
 /// Ends a change of members that a leader before this one began and did not end: openraft leaves that to whoever asked for it. Until
 /// then both the old and the new members must agree to everything.
-async fn finish<M: StateMachine>(raft: &Raft<C, RaftStateMachineImpl<M>>, links: &Links) {
+async fn finish(raft: &Raft, links: &Links) {
     let nobody_else = ChangeMembers::AddVoterIds(BTreeSet::new());
     if let Err(error) = raft.change_membership(nobody_else, false).await {
         tracing::warn!(replica = %links.own, %error, "a change of members stays half-way");
@@ -82,7 +81,7 @@ pub(crate) async fn standing(links: &Links, member: MemberId, peer: &Peer, vote:
 
 /// Members that have less than they acknowledged, and that the others can do without: a voter only if this leader and those that have
 /// all that they acknowledged are a majority. A change that cannot be committed would stop the group.
-async fn forgetful<M: StateMachine>(raft: &Raft<C, RaftStateMachineImpl<M>>, links: &Links) -> Vec<MemberId> {
+async fn forgetful(raft: &Raft, links: &Links) -> Vec<MemberId> {
     let metrics = raft.metrics().borrow_watched().clone();
     let acknowledged =
         metrics.replication.iter().flatten().filter(|(member, _)| **member != links.own.member);
@@ -104,12 +103,7 @@ async fn forgetful<M: StateMachine>(raft: &Raft<C, RaftStateMachineImpl<M>>, lin
 }
 
 /// `first`: nobody has been told yet.
-async fn exclude<M: StateMachine>(
-    raft: &Raft<C, RaftStateMachineImpl<M>>,
-    links: &Links,
-    member: MemberId,
-    first: bool,
-) {
+async fn exclude(raft: &Raft, links: &Links, member: MemberId, first: bool) {
     if first {
         let cause = "a member has lost entries that it had acknowledged: its disk is an old copy";
         tracing::error!(replica = %links.own, %member, "{cause}; it votes again once it has caught up");

@@ -6,15 +6,14 @@
 
 use std::time::Duration;
 
-use flotilla_types::{MemberId, StateMachine};
+use flotilla_types::MemberId;
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Raft, ServerState};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::options::RaftTimings;
-use crate::data::state_machine::RaftStateMachineImpl;
 use crate::net::link::Links;
-use crate::raft_types::C;
+use crate::raft_types::Raft;
 
 /// Between two heartbeats that are not left out, as a rule.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(RaftTimings::CALM_MS);
@@ -22,7 +21,7 @@ pub(crate) const INTERVAL: Duration = Duration::from_millis(RaftTimings::CALM_MS
 const BEGINNING: Duration = Duration::from_millis(5);
 
 /// Sends heartbeats while this replica leads. Runs until the replica stops.
-pub(crate) async fn send<M: StateMachine>(raft: Raft<C, RaftStateMachineImpl<M>>, links: Links) {
+pub(crate) async fn send(raft: Raft, links: Links) {
     let since = links.since;
     let [interval, calm] = [links.timings.heartbeat_ms, links.timings.calm_ms()].map(Duration::from_millis);
     let mut moment = since;

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::failpoints::site;
+use flotilla_types::MemberId;
 use flotilla_types::mutants::{self, Bug};
-use flotilla_types::{MemberId, StateMachine};
 use futures::future::OptionFuture;
-use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -21,11 +20,10 @@ use super::options::GroupLimits;
 use super::progress::Progress;
 use super::retention::{self, Behind, Retention, Sizes};
 use crate::blocking::blocking;
-use crate::data::state_machine::RaftStateMachineImpl;
-use crate::data::view::Replica;
+use crate::data::erased::ErasedReplica;
 use crate::log::replica::{Bounds, ReplicaLog, next};
 use crate::net::link::Links;
-use crate::raft_types::C;
+use crate::raft_types::Raft;
 
 /// How long to wait for a snapshot before looking again.
 const BUILD_PATIENCE: Duration = Duration::from_secs(60);
@@ -50,10 +48,10 @@ pub(crate) enum Purge {
     Stopped,
 }
 
-pub(crate) struct Keeper<M: StateMachine> {
-    pub raft: Raft<C, RaftStateMachineImpl<M>>,
+pub(crate) struct Keeper {
+    pub raft: Raft,
     pub log: Arc<ReplicaLog>,
-    pub replica: Arc<Replica<M>>,
+    pub replica: Arc<dyn ErasedReplica>,
     pub limits: GroupLimits,
     pub links: Links,
 }
@@ -63,7 +61,7 @@ pub(super) fn phase_of(member: MemberId) -> u32 {
     (member.get() % u64::from(PHASES)) as u32
 }
 
-impl<M: StateMachine> Keeper<M> {
+impl Keeper {
     /// Looks whenever the replica has applied more, or its database has `freed` space.
     ///
     /// All members append the same, and if all built their snapshots at once no majority would be quick meanwhile: so the first one comes
@@ -177,7 +175,7 @@ impl<M: StateMachine> Keeper<M> {
         if behind.is_empty() {
             return None;
         }
-        let db = self.replica.view.read().db.clone();
+        let db = self.replica.db();
         let (rows, log) = blocking(|| (db.engine.bytes(), self.log.stored_bytes()));
         let sizes = Sizes { rows, log, snapshot_every: self.limits.snapshot_log_bytes };
         let Retention { keep_after, cut_off } = retention::decide(&behind, sizes);

@@ -1,14 +1,14 @@
-//! When a small entry waits for more commands. Pure: the time comes from outside.
+//! Decides when a leader holds back a small entry so that more commands share it. Time comes from the caller.
 //!
-//! An entry costs every member messages and a sync, however little is in it. Writers that come one by one, at their own pace, would get an
-//! entry as soon as there is room for one, and so a modest load would take all of a small machine: nothing would be left for a move or a
-//! compaction. So while [processors are busy](crate::processors) entries are a commit and a half apart (like Kafka's `linger.ms`, PostgreSQL's `commit_delay`).
+//! Every entry costs each member messages and an fsync, however little it holds. With many independent writers,
+//! a leader that proposes at once spends most of its CPU on tiny entries. So it spaces them one and a half commit
+//! latencies apart, up to a configured maximum (compare Kafka's `linger.ms` and PostgreSQL's `commit_delay`).
 //!
-//! Nobody waits for writers that will not come, nor where little is to be saved. An entry goes at once
+//! The decision uses only what the group itself observes. An entry is proposed at once if
 //!
-//! * while the group has had only a few writers at a time;
-//! * with half as many as it has lately had: writers that wait for their answers do not become more;
-//! * if it is large, or commits are quicker than a timer can tell.
+//! * fewer than [`PEAK_MIN`] commands were recently in flight together, so one client or a few never wait;
+//! * it holds half of that peak, because writers that wait for their replies cannot send more;
+//! * it is large, or commits are faster than the timer's resolution.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 /// With quicker commits nobody waits: timers count whole milliseconds.
 const COMMIT_MIN: Duration = Duration::from_millis(1);
-/// No entry is held for longer after the one before it, but for the timer's last millisecond. Entries that are further apart cost little.
-const INTERVAL_MAX: Duration = Duration::from_millis(3);
+/// A commit counts as at most this long, so that one stall does not make a fast group linger.
+const COMMIT_SAMPLE_MAX: Duration = Duration::from_millis(6);
 /// Fewer commands at a time never wait.
 const PEAK_MIN: usize = 8;
 /// For so long the most commands at a time are remembered.
@@ -30,6 +30,8 @@ const COMMITS_AVERAGED: u32 = 16;
 
 /// What a leader remembers of its last entries.
 pub(super) struct Linger {
+    /// The longest time after one entry for which the next is held. The timer may add a millisecond.
+    interval_max: Duration,
     /// When the last one was sent.
     sent_at: Instant,
     /// How many commands are under way.
@@ -42,15 +44,15 @@ pub(super) struct Linger {
 }
 
 impl Linger {
-    pub fn new(now: Instant) -> Self {
-        Self { sent_at: now, commands: 0, peak: 0, peak_at: now, commit: Duration::ZERO }
+    pub fn new(interval_max: Duration, now: Instant) -> Self {
+        Self { interval_max, sent_at: now, commands: 0, peak: 0, peak_at: now, commit: Duration::ZERO }
     }
 
     /// Until when so many commands of so many bytes wait for more; none: they go now.
     pub fn until(&self, commands: usize, bytes: usize, now: Instant) -> Option<Instant> {
         let is_worth = self.peak >= PEAK_MIN && self.commit >= COMMIT_MIN;
         let is_enough = commands >= ENOUGH_COMMANDS.min(self.peak / 2) || bytes >= ENOUGH_BYTES;
-        let until = self.sent_at + (self.commit * 3 / 2).min(INTERVAL_MAX);
+        let until = self.sent_at + (self.commit * 3 / 2).min(self.interval_max);
         (is_worth && !is_enough && now < until).then_some(until)
     }
 
@@ -65,8 +67,7 @@ impl Linger {
     /// It has its answer, good or bad, after so long.
     pub fn answered(&mut self, commands: usize, took: Duration) {
         self.commands -= commands;
-        // One stall is not to make a quick group linger.
-        let took = took.min(2 * INTERVAL_MAX);
+        let took = took.min(COMMIT_SAMPLE_MAX);
         self.commit = (self.commit * (COMMITS_AVERAGED - 1) + took) / COMMITS_AVERAGED;
     }
 }
@@ -79,7 +80,7 @@ mod tests {
 
     /// After many entries of so many commands that took so long, the last of them sent `now`.
     fn after(commands: usize, took: Duration, now: Instant) -> Linger {
-        let mut linger = Linger::new(now);
+        let mut linger = Linger::new(3 * MS, now);
         for _ in 0..200 {
             linger.sent(commands, now);
             linger.answered(commands, took);
@@ -105,6 +106,14 @@ mod tests {
         assert!(waits(20, 9, 100) && !waits(20, 10, 100), "half of them");
         assert!(waits(500, 31, 100) && !waits(500, 32, 100), "many commands");
         assert!(!waits(500, 1, ENOUGH_BYTES), "a large one");
+    }
+
+    #[test]
+    fn maximum_of_zero_turns_lingering_off() {
+        let now = Instant::now();
+        let busy = after(20, 2 * MS, now);
+        assert!(busy.until(1, 100, now).is_some());
+        assert_eq!(Linger { interval_max: Duration::ZERO, ..busy }.until(1, 100, now), None);
     }
 
     #[test]

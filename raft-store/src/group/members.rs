@@ -7,18 +7,17 @@ use flotilla_env::failpoints::mark;
 use flotilla_types::{MemberId, StateMachine};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
-use openraft::{ChangeMembers, Instant, Raft, RaftMetrics};
+use openraft::{ChangeMembers, Instant, RaftMetrics};
 
 use super::amnesia::Standing;
 use super::progress::Role;
 use super::propose::leader;
 use super::{Group, amnesia};
-use crate::data::state_machine::RaftStateMachineImpl;
 use crate::error::MemberError;
 use crate::ids::Peer;
 use crate::log::replica::{ReplicaLog, next};
 use crate::net::link::Links;
-use crate::raft_types::C;
+use crate::raft_types::{C, Raft};
 
 /// How many entries a voter may lack, or have yet to apply, that is to lead: what is on its way arrives before it stands.
 pub const LEADER_LAG_MAX: u64 = 1000;
@@ -213,8 +212,8 @@ impl<M: StateMachine> Group<M> {
 
 /// Why a member could not take over now. What it acknowledged once does not say what it has: it may be another process by now, on
 /// an old copy of its disk.
-pub(super) async fn obstacle<M: StateMachine>(
-    raft: &Raft<C, RaftStateMachineImpl<M>>,
+pub(super) async fn obstacle(
+    raft: &Raft,
     log: &ReplicaLog,
     links: &Links,
     member: MemberId,

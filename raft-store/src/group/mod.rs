@@ -20,13 +20,12 @@ use std::time::Duration;
 use flotilla_env::failpoints::Faults;
 use flotilla_env::{Clock, Spawner};
 use flotilla_types::StateMachine;
+use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Instant, Raft};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::blocking::blocking;
-use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::view::Replica;
 use crate::error::{Leader, ProposeError, ReadError, StoreError, describe};
 use crate::ids::{Peer, ReplicaId};
@@ -34,7 +33,7 @@ use crate::log::replica::ReplicaLog;
 use crate::net::clocks::{Clocks, Opinion};
 use crate::net::handler::GroupHandler;
 use crate::net::link::Links;
-use crate::raft_types::C;
+use crate::raft_types::Raft;
 use crate::store::{Claim, Store};
 
 mod amnesia;
@@ -81,7 +80,7 @@ impl<M: StateMachine> std::fmt::Debug for Group<M> {
 }
 
 pub(crate) struct Inner<M: StateMachine> {
-    pub raft: Raft<C, RaftStateMachineImpl<M>>,
+    pub raft: Raft,
     pub replica: Arc<Replica<M>>,
     pub log: Arc<ReplicaLog>,
     pub timings: RaftTimings,
@@ -89,7 +88,7 @@ pub(crate) struct Inner<M: StateMachine> {
     limits: GroupLimits,
     proposals: Proposals<M>,
     reads: Reads<M>,
-    handler: Arc<GroupHandler<M>>,
+    handler: Arc<GroupHandler>,
     clock: Arc<dyn Clock>,
     clocks: Arc<Clocks>,
     progress: watch::Receiver<Progress>,
@@ -378,11 +377,11 @@ impl<M: StateMachine> Group<M> {
         self.inner.stopped.borrow().clone().unwrap_or_else(|| "it does not answer".to_owned())
     }
 
-    pub(crate) fn raft(&self) -> &Raft<C, RaftStateMachineImpl<M>> {
+    pub(crate) fn raft(&self) -> &Raft {
         &self.inner.raft
     }
 
-    pub(crate) fn handler(&self) -> Arc<GroupHandler<M>> {
+    pub(crate) fn handler(&self) -> Arc<GroupHandler> {
         self.inner.handler.clone()
     }
 }

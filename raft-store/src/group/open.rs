@@ -6,7 +6,8 @@ use std::time::Duration;
 use flotilla_env::failpoints::Faults;
 use flotilla_env::{Environment, Spawner};
 use flotilla_types::StateMachine;
-use openraft::Raft;
+use futures::future::BoxFuture;
+use openraft::errors::Fatal;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -19,6 +20,7 @@ use super::{Group, Inner, amnesia, heartbeat, rot, ticks, vacancy};
 use crate::blocking::blocking;
 use crate::data::apply::TOO_OLD;
 use crate::data::dir::ReplicaDir;
+use crate::data::erased::ErasedReplica;
 use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::sweep::sweep_forever;
 use crate::data::view::Replica;
@@ -29,7 +31,7 @@ use crate::log::store::LogStore;
 use crate::net::handler::{GroupHandler, Heard};
 use crate::net::link::Links;
 use crate::net::sst_staging::Stager;
-use crate::raft_types::{C, Runtime};
+use crate::raft_types::{C, Raft, Runtime};
 use crate::store::Store;
 
 impl<M: StateMachine> Group<M> {
@@ -46,9 +48,8 @@ impl<M: StateMachine> Group<M> {
         let (log, replica) = open_storage::<M>(id, machine, store, limits.tail_bytes_max, &faults).await?;
         let links = links_of(id, store, env, &timings);
         let (clocks, followers) = (links.clocks.clone(), links.followers.clone());
-        let state_machine = RaftStateMachineImpl { replica: replica.clone(), log: log.clone() };
-        let raft = Raft::new(id.member, config, links.clone(), LogStore(log.clone()), state_machine);
-        let raft = Runtime::scope(env.random.next_u64(), Box::pin(raft)).await;
+        let raft =
+            start_raft(config, links.clone(), log.clone(), replica.clone(), env.random.next_u64()).await;
         let raft = raft.map_err(|error| StoreError::Stopped { replica: id, reason: describe(&error) })?;
         let (progress, stopped) = watch_over(env, &raft, &replica);
         let spawner = env.spawner.child();
@@ -106,6 +107,22 @@ impl<M: StateMachine> Group<M> {
     }
 }
 
+/// Starts openraft. This is not an `async fn`, because the body of one is compiled in the crate that polls
+/// it, and this body contains all of openraft's core.
+#[inline(never)]
+fn start_raft(
+    config: Arc<openraft::Config>,
+    links: Links,
+    log: Arc<ReplicaLog>,
+    replica: Arc<dyn ErasedReplica>,
+    seed: u64,
+) -> BoxFuture<'static, Result<Raft, Fatal<C>>> {
+    let log_store = LogStore { log: log.clone(), checked_against: Some(Arc::downgrade(&replica)) };
+    let state_machine = RaftStateMachineImpl { replica, log };
+    let raft = Raft::new(links.own.member, config, links, log_store, state_machine);
+    Box::pin(Runtime::scope(seed, Box::pin(raft)))
+}
+
 /// The ways to the other members.
 fn links_of(id: ReplicaId, store: &Store, env: &Environment, timings: &RaftTimings) -> Links {
     Links {
@@ -126,12 +143,7 @@ fn links_of(id: ReplicaId, store: &Store, env: &Environment, timings: &RaftTimin
 }
 
 /// Says that this replica leads, and looks whether the others remember; or looks whether another one still leads.
-fn look_after_others<M: StateMachine>(
-    handler: &GroupHandler<M>,
-    log: &Arc<ReplicaLog>,
-    links: &Links,
-    spawner: &Spawner,
-) {
+fn look_after_others(handler: &GroupHandler, log: &Arc<ReplicaLog>, links: &Links, spawner: &Spawner) {
     let raft = &handler.raft;
     spawner.spawn(amnesia::watch(raft.clone(), links.clone()));
     spawner.spawn(rot::watch(
@@ -156,11 +168,7 @@ type Watched = (watch::Receiver<Progress>, watch::Receiver<Option<String>>);
 
 /// What the replica is, as others may watch it, and why it has stopped. Not under the group's spawner: this must live to
 /// say so.
-fn watch_over<M: StateMachine>(
-    env: &Environment,
-    raft: &Raft<C, RaftStateMachineImpl<M>>,
-    replica: &Arc<Replica<M>>,
-) -> Watched {
+fn watch_over<M: StateMachine>(env: &Environment, raft: &Raft, replica: &Arc<Replica<M>>) -> Watched {
     let (progress_sender, progress) = watch::channel(Progress::default());
     let (stopped_sender, stopped) = watch::channel(None);
     let (failure, faults) = (replica.failure.subscribe(), env.faults.clone());
@@ -170,7 +178,7 @@ fn watch_over<M: StateMachine>(
 }
 
 /// Ends a replica whose rows have failed: it neither serves nor votes any more.
-async fn stop_when_failed<M: StateMachine>(raft: Raft<C, RaftStateMachineImpl<M>>, replica: Arc<Replica<M>>) {
+async fn stop_when_failed<M: StateMachine>(raft: Raft, replica: Arc<Replica<M>>) {
     let (id, mut failure) = (replica.id, replica.failure.subscribe());
     // Not to outlive the replica.
     drop(replica);

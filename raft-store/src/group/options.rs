@@ -49,6 +49,9 @@ pub struct RaftTimings {
     pub read_ms_max: u64,
     /// How long a leader that is shut down waits for another one to take over.
     pub handover_ms_max: u64,
+    /// The longest interval for which a leader with many concurrent writers holds back a small entry, so that
+    /// more writes share it. 0 turns that off.
+    pub linger_ms_max: u64,
 }
 
 impl RaftTimings {
@@ -89,6 +92,7 @@ impl Default for RaftTimings {
             propose_ms_max: 5_000,
             read_ms_max: 3_000,
             handover_ms_max: 1_500,
+            linger_ms_max: 3,
         }
     }
 }
@@ -102,8 +106,7 @@ pub struct GroupLimits {
     pub entry_commands_max: usize,
     /// The longest encoded command.
     pub command_bytes_max: usize,
-    /// How many entries are under way before commands wait for more to join them. On a busy machine a few may wait some milliseconds
-    /// before that, too ([`flotilla_types::Hints::may_linger`]).
+    /// The most entries in flight. Further commands wait and share the next entry.
     pub entries_in_flight: usize,
     /// The most proposals that wait.
     pub queue_proposals_max: usize,

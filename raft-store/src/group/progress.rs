@@ -1,16 +1,15 @@
 //! What a replica is and how far it has got, as others may watch it.
 
 use flotilla_env::failpoints::{Faults, mark};
-use flotilla_types::{MemberId, StateMachine};
+use flotilla_types::MemberId;
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
-use openraft::{Raft, ServerState};
 use tokio::sync::watch;
 
-use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::view::Failure;
 use crate::error::Leader;
-use crate::raft_types::{C, LogId};
+use crate::raft_types::{C, LogId, Raft};
 
 /// What a replica is in Raft's eyes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -81,8 +80,8 @@ fn progress(server: &RaftServerMetrics<C>, applied: Option<LogId>, committed: Op
 ///
 /// It watches the pieces: the metrics as a whole are sent anew whenever Raft has done anything, be it only that time has
 /// passed, and would wake this task several times for each entry.
-pub(crate) async fn watch_raft<M: StateMachine>(
-    raft: Raft<C, RaftStateMachineImpl<M>>,
+pub(crate) async fn watch_raft(
+    raft: Raft,
     sender: watch::Sender<Progress>,
     stopped: watch::Sender<Option<String>>,
     failure: watch::Receiver<Option<Failure>>,

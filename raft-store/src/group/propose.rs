@@ -17,7 +17,6 @@ use flotilla_proto::raft_v1 as pb;
 use flotilla_types::{StateMachine, Wire};
 use futures::future::{FutureExt, OptionFuture};
 use futures::stream::{FuturesUnordered, StreamExt};
-use openraft::Raft;
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::impls::ProgressResponder;
 use prost::Message;
@@ -27,10 +26,9 @@ use tokio::time::{Instant, sleep_until};
 use super::linger::Linger;
 use super::options::{GroupLimits, RaftTimings};
 use super::progress::{Progress, Role};
-use crate::data::state_machine::RaftStateMachineImpl;
 use crate::error::{Leader, ProposeError, describe};
 use crate::log::writer::LogWriter;
-use crate::raft_types::{C, Commands};
+use crate::raft_types::{C, Commands, Raft};
 
 /// What an overloaded caller is told to wait.
 const RETRY_AFTER_MS: u64 = 20;
@@ -63,7 +61,7 @@ pub(crate) struct Proposals<M: StateMachine> {
 impl<M: StateMachine> Proposals<M> {
     /// The queue, and the task that must run.
     pub fn new(
-        raft: Raft<C, RaftStateMachineImpl<M>>,
+        raft: Raft,
         progress: watch::Receiver<Progress>,
         limits: &GroupLimits,
         timings: &RaftTimings,
@@ -77,7 +75,8 @@ impl<M: StateMachine> Proposals<M> {
         let proposals =
             Self { queue, room, progress, limits: limits.clone(), writer, faults: faults.clone() };
         let coalescer = Coalescer { raft, queued, waiting: VecDeque::new(), limits, patience, faults };
-        (proposals, coalescer.run())
+        let linger = Linger::new(Duration::from_millis(timings.linger_ms_max), Instant::now());
+        (proposals, coalescer.run(linger))
     }
 
     /// Proposes commands that are to be applied one after the other, all in one entry.
@@ -152,7 +151,7 @@ fn check_readable<M: StateMachine>(commands: &[Bytes]) -> Result<(), ProposeErro
 }
 
 struct Coalescer<M: StateMachine> {
-    raft: Raft<C, RaftStateMachineImpl<M>>,
+    raft: Raft,
     queued: mpsc::Receiver<Proposal<M>>,
     /// Taken from the queue, for the next entry: they linger, or did not fit into the last.
     waiting: VecDeque<Proposal<M>>,
@@ -162,10 +161,9 @@ struct Coalescer<M: StateMachine> {
 }
 
 impl<M: StateMachine> Coalescer<M> {
-    async fn run(mut self) {
+    async fn run(mut self, mut linger: Linger) {
         let mut under_way = FuturesUnordered::new();
         let in_flight = self.limits.entries_in_flight.max(1);
-        let mut linger = Linger::new(Instant::now());
         loop {
             let free = under_way.len() < in_flight;
             let until = self.lingers_until(&linger);
@@ -239,11 +237,7 @@ fn count<'p, M: StateMachine>(proposals: impl IntoIterator<Item = &'p Proposal<M
 }
 
 /// Writes one entry and answers its proposals.
-async fn write<M: StateMachine>(
-    raft: Raft<C, RaftStateMachineImpl<M>>,
-    mut entry: Vec<Proposal<M>>,
-    patience: Duration,
-) {
+async fn write<M: StateMachine>(raft: Raft, mut entry: Vec<Proposal<M>>, patience: Duration) {
     let commands = entry.iter_mut().flat_map(|proposal| {
         let commands = proposal.commands.iter_mut();
         commands.map(std::mem::take)
@@ -262,11 +256,7 @@ async fn write<M: StateMachine>(
     }
 }
 
-async fn submit<M: StateMachine>(
-    raft: Raft<C, RaftStateMachineImpl<M>>,
-    batch: pb::CommandBatch,
-    table: Bytes,
-) -> Reply<M> {
+async fn submit<M: StateMachine>(raft: Raft, batch: pb::CommandBatch, table: Bytes) -> Reply<M> {
     let count = batch.commands.len();
     let (responder, applied) = ProgressResponder::<C, _>::complete_only();
     let commands = Commands { batch: batch.encode_to_vec().into(), table };

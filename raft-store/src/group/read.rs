@@ -8,20 +8,19 @@ use std::time::Duration;
 use flotilla_env::Spawner;
 use flotilla_types::StateMachine;
 use flotilla_types::mutants::{self, Bug};
+use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
-use openraft::{Raft, ReadPolicy};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::options::{GroupLimits, RaftTimings};
 use super::progress::{Progress, Role};
 use super::propose::leader;
-use crate::data::state_machine::RaftStateMachineImpl;
 use crate::data::view::Replica;
 use crate::error::{ReadError, describe};
 use crate::net::followers::{Followers, is_majority};
-use crate::raft_types::C;
+use crate::raft_types::{C, Raft};
 
 const RETRY_AFTER_MS: u64 = 20;
 /// The most reads that share one snapshot of the rows.
@@ -37,13 +36,13 @@ struct Read<M: StateMachine> {
 /// The way into a group's queue of reads.
 pub(crate) struct Reads<M: StateMachine> {
     queue: mpsc::Sender<Read<M>>,
-    pub leadership: Arc<Leadership<M>>,
+    pub leadership: Arc<Leadership>,
 }
 
 impl<M: StateMachine> Reads<M> {
     /// The queue, and the task that must run.
     pub fn new(
-        leadership: Arc<Leadership<M>>,
+        leadership: Arc<Leadership>,
         replica: Arc<Replica<M>>,
         limits: &GroupLimits,
         timings: &RaftTimings,
@@ -105,18 +104,18 @@ async fn run<M: StateMachine>(reader: Arc<Reader<M>>, mut queued: mpsc::Receiver
 }
 
 /// Whether this replica leads: asked of the others, not of itself.
-pub(crate) struct Leadership<M: StateMachine> {
-    raft: Raft<C, RaftStateMachineImpl<M>>,
+pub(crate) struct Leadership {
+    raft: Raft,
     followers: Arc<Followers>,
     progress: watch::Receiver<Progress>,
     /// As long as openraft itself would wait: whoever reads next waits behind this.
     patience: Duration,
 }
 
-impl<M: StateMachine> Leadership<M> {
+impl Leadership {
     /// `followers` is where the replica's links note who answers.
     pub fn new(
-        raft: Raft<C, RaftStateMachineImpl<M>>,
+        raft: Raft,
         followers: Arc<Followers>,
         progress: watch::Receiver<Progress>,
         timings: &RaftTimings,
@@ -177,7 +176,7 @@ impl<M: StateMachine> Leadership<M> {
 }
 
 struct Reader<M: StateMachine> {
-    leadership: Arc<Leadership<M>>,
+    leadership: Arc<Leadership>,
     replica: Arc<Replica<M>>,
     patience: Duration,
 }

@@ -3,31 +3,28 @@
 
 use std::sync::Arc;
 
-use flotilla_types::StateMachine;
-use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
 use super::members::obstacle;
 use crate::blocking::blocking;
-use crate::data::state_machine::RaftStateMachineImpl;
-use crate::data::view::Replica;
+use crate::data::erased::ErasedReplica;
 use crate::error::{describe, is_corrupt};
 use crate::log::replica::ReplicaLog;
 use crate::net::link::Links;
-use crate::raft_types::C;
+use crate::raft_types::Raft;
 
 /// Reads this replica's snapshot whenever a member has refused it. Runs until the replica stops.
-pub(crate) async fn watch<M: StateMachine>(
-    raft: Raft<C, RaftStateMachineImpl<M>>,
-    replica: Arc<Replica<M>>,
+pub(crate) async fn watch(
+    raft: Raft,
+    replica: Arc<dyn ErasedReplica>,
     log: Arc<ReplicaLog>,
     links: Links,
     stop: CancellationToken,
 ) {
     loop {
         links.laggards.refused.notified().await;
-        let Some(snapshot) = replica.snapshot.lock().clone() else { continue };
+        let Some(snapshot) = replica.latest_snapshot() else { continue };
         let Err(error) = blocking(|| replica.verify_snapshot(&snapshot, &stop)) else { continue };
         if is_corrupt(&error) {
             let (error, next) =
@@ -39,11 +36,7 @@ pub(crate) async fn watch<M: StateMachine>(
 }
 
 /// To any voter that can lead at once. If none can, the next refusal comes soon.
-async fn hand_over<M: StateMachine>(
-    raft: &Raft<C, RaftStateMachineImpl<M>>,
-    log: &ReplicaLog,
-    links: &Links,
-) {
+async fn hand_over(raft: &Raft, log: &ReplicaLog, links: &Links) {
     let members = raft.metrics().borrow_watched().membership_config.clone();
     for member in members.voter_ids().filter(|member| *member != links.own.member) {
         if obstacle(raft, log, links, member).await.is_none() {

@@ -3,24 +3,18 @@
 
 use std::time::Duration;
 
-use flotilla_types::StateMachine;
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Raft, ServerState};
 use tokio::time::{Instant, sleep_until};
 
 use super::heartbeat::next;
-use crate::data::state_machine::RaftStateMachineImpl;
 use crate::net::handler::Heard;
 use crate::net::link::Links;
-use crate::raft_types::C;
+use crate::raft_types::Raft;
 
 /// Stops the timer while this replica leads, and while it has heard its leader within `election_ms_min`: it would not stand for election
 /// sooner, nor soon after. Runs until the replica stops.
-pub(crate) async fn keep<M: StateMachine>(
-    raft: Raft<C, RaftStateMachineImpl<M>>,
-    heard: Heard,
-    links: Links,
-) {
+pub(crate) async fn keep(raft: Raft, heard: Heard, links: Links) {
     let [patience, calm] =
         [links.timings.election_ms_min, links.timings.calm_ms()].map(Duration::from_millis);
     let mut server = raft.server_metrics();

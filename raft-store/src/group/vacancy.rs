@@ -13,21 +13,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::net::is_refused;
-use flotilla_types::{MemberId, StateMachine};
+use flotilla_types::MemberId;
 use futures::future::join_all;
-use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::raft::TransferLeaderRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::data::state_machine::RaftStateMachineImpl;
 use crate::ids::Peer;
 use crate::log::replica::ReplicaLog;
 use crate::net::handler::Heard;
 use crate::net::link::Links;
-use crate::raft_types::{C, LogId};
+use crate::raft_types::{C, LogId, Raft};
 
 /// How long an answer may take, and how long after each other voters stand: an election takes less.
 const STEP: Duration = Duration::from_millis(100);
@@ -36,8 +34,8 @@ const CALLS: u32 = 3;
 const CALL_PAUSE: Duration = Duration::from_millis(5);
 
 /// Looks after the leader whenever one of its streams has `ended`. Runs until the replica stops.
-pub(crate) async fn fill<M: StateMachine>(
-    raft: Raft<C, RaftStateMachineImpl<M>>,
+pub(crate) async fn fill(
+    raft: Raft,
     log: Arc<ReplicaLog>,
     links: Links,
     heard: Heard,

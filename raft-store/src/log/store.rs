@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use flotilla_env::failpoints::site;
 use futures::stream::{self, Stream};
@@ -12,11 +12,28 @@ use openraft::{LogState, RaftLogReader};
 
 use super::replica::{READ_BYTES, ReplicaLog, next};
 use super::writer::Done;
+use crate::data::erased::ErasedReplica;
+use crate::invariants;
 use crate::raft_types::{C, Entry, LogId, Vote};
 
 /// A replica's log, as openraft writes and reads it. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct LogStore(pub Arc<ReplicaLog>);
+pub(crate) struct LogStore {
+    pub log: Arc<ReplicaLog>,
+    /// The applied state against which changes are [checked](invariants). `None` turns the checks off for
+    /// openraft's storage suite, which breaks the invariants on purpose.
+    pub checked_against: Option<Weak<dyn ErasedReplica>>,
+}
+
+impl LogStore {
+    #[track_caller]
+    fn enforce(&self, check: impl FnOnce(&dyn ErasedReplica) -> Result<(), String>) -> io::Result<()> {
+        match self.checked_against.as_ref().and_then(Weak::upgrade) {
+            Some(replica) => invariants::enforce(replica.id(), check(&*replica)),
+            None => Ok(()),
+        }
+    }
+}
 
 fn indexes(range: impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
@@ -48,7 +65,7 @@ impl RaftLogReader<C> for LogStore {
             let rest = last.log_id.index + 1..range.end;
             Ok(Some((stream::iter(entries.into_iter().map(Ok::<_, io::Error>)), (log, rest))))
         };
-        let pieces = stream::try_unfold((self.0.clone(), indexes(range)), read);
+        let pieces = stream::try_unfold((self.log.clone(), indexes(range)), read);
         futures::TryStreamExt::try_flatten(pieces)
     }
 
@@ -56,23 +73,23 @@ impl RaftLogReader<C> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.0.read(indexes(range), usize::MAX)
+        self.log.read(indexes(range), usize::MAX)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let bytes_max = self.0.faults.choose(site::TINY_LOG_READ, READ_BYTES, 1);
-        let entries = self.0.read(start..end, bytes_max)?;
+        let bytes_max = self.log.faults.choose(site::TINY_LOG_READ, READ_BYTES, 1);
+        let entries = self.log.read(start..end, bytes_max)?;
         match entries.first() {
             Some(first) if first.log_id.index == start => Ok(entries),
             // A leader that was deposed and has got a snapshot meanwhile: its readers end soon.
-            Some(_) if start < next(&self.0.bounds().purged) => Ok(Vec::new()),
-            Some(_) => Err(self.0.missing(start)),
+            Some(_) if start < next(&self.log.bounds().purged) => Ok(Vec::new()),
+            Some(_) => Err(self.log.missing(start)),
             None => Ok(entries),
         }
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.0.bounds().vote)
+        Ok(self.log.bounds().vote)
     }
 }
 
@@ -80,7 +97,7 @@ impl RaftLogStorage<C> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<C>, io::Error> {
-        let bounds = self.0.bounds();
+        let bounds = self.log.bounds();
         Ok(LogState { last_purged_log_id: bounds.purged, last_log_id: bounds.last })
     }
 
@@ -89,16 +106,17 @@ impl RaftLogStorage<C> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.0.save_vote(*vote).await
+        self.enforce(|_| invariants::vote_advances(self.log.bounds().vote, *vote))?;
+        self.log.save_vote(*vote).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.0.save_committed(committed);
+        self.log.save_committed(committed);
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.0.bounds().committed)
+        Ok(self.log.bounds().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<C>) -> Result<(), io::Error>
@@ -106,17 +124,26 @@ impl RaftLogStorage<C> for LogStore {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        self.0.append(entries, Done::Flushed(callback));
+        let entries: Vec<Entry> = entries.into_iter().collect();
+        let ids = entries.iter().map(|entry| entry.log_id);
+        self.enforce(|_| invariants::entries_follow(self.log.bounds().last, ids))?;
+        self.log.append(entries, Done::Flushed(callback));
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        self.0.truncate_after(last);
+        let end = self.log.bounds().last;
+        self.enforce(|replica| invariants::truncation_spares_applied(last, end, replica.applied_next()))?;
+        self.log.truncate_after(last);
         Ok(())
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.0.purge(upto);
+        self.enforce(|replica| {
+            let snapshot = replica.latest_snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
+            invariants::purge_is_covered(upto, snapshot)
+        })?;
+        self.log.purge(upto);
         Ok(())
     }
 }

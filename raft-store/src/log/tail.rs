@@ -44,6 +44,10 @@ impl Tail {
     }
 
     pub fn push(&mut self, entry: Entry, bytes: usize, op: u64) {
+        debug_assert!(
+            self.entries.back().is_none_or(|last| last.op <= op),
+            "eviction relies on entries becoming durable in log order"
+        );
         if matches!(&entry.payload, Payload::Normal(commands) if !commands.table.is_empty()) {
             self.tables.push_back(entry.log_id.index);
         }

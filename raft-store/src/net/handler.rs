@@ -3,16 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use flotilla_env::{Clock, Random};
 use flotilla_proto::raft_v1 as pb;
-use flotilla_types::StateMachine;
 use flotilla_types::mutants::{self, Bug};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
+use openraft::Snapshot;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult, TransferLeaderRequest, VoteRequest};
-use openraft::{Raft, Snapshot};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -21,47 +19,16 @@ use tonic::{Status, Streaming};
 
 use crate::blocking::blocking;
 use crate::convert;
-use crate::data::state_machine::RaftStateMachineImpl;
-use crate::data::view::Replica;
+use crate::data::erased::ErasedReplica;
 use crate::log::replica::next;
 use crate::net::followers::follows;
 use crate::net::sst_staging::Stager;
-use crate::raft_types::{C, Runtime};
+use crate::raft_types::{C, Raft, Runtime};
 
-/// One replica, without the type of its machine.
-#[async_trait]
-pub(crate) trait Handler: Send + Sync {
-    fn stream(
-        &self,
-        requests: BoxStream<'static, AppendEntriesRequest<C>>,
-    ) -> BoxStream<'static, Result<pb::AppendReply, Status>>;
-
-    /// Writes the SSTs that the entries carry, so that the shared log writer only has to rename them.
-    fn stage_ssts(&self, request: &mut pb::AppendRequest);
-
-    async fn heartbeat(&self, request: AppendEntriesRequest<C>) -> Result<pb::AppendReply, Status>;
-
-    /// Counts a stream that was for other replicas too.
-    fn stream_ended(&self);
-
-    async fn vote(&self, request: VoteRequest<C>, pre_vote: bool) -> Result<pb::VoteReply, Status>;
-
-    async fn transfer_leader(
-        &self,
-        request: TransferLeaderRequest<C>,
-    ) -> Result<pb::TransferLeaderReply, Status>;
-
-    async fn install_snapshot(
-        &self,
-        begin: pb::SnapshotBegin,
-        frames: Streaming<pb::SnapshotFrame>,
-    ) -> Result<pb::SnapshotReply, Status>;
-}
-
-/// The one implementation.
-pub(crate) struct GroupHandler<M: StateMachine> {
-    pub raft: Raft<C, RaftStateMachineImpl<M>>,
-    pub replica: Arc<Replica<M>>,
+/// Serves the Raft RPCs of one replica.
+pub(crate) struct GroupHandler {
+    pub raft: Raft,
+    pub replica: Arc<dyn ErasedReplica>,
     /// Every answer says what it shows.
     pub clock: Arc<dyn Clock>,
     /// Seeds for the tasks that openraft spawns for a stream.
@@ -116,8 +83,8 @@ impl Heard {
 }
 
 /// Answers what fits to the log before it is there.
-fn hasty<M: StateMachine>(
-    raft: Raft<C, RaftStateMachineImpl<M>>,
+fn hasty(
+    raft: Raft,
     requests: BoxStream<'static, AppendEntriesRequest<C>>,
 ) -> impl Stream<Item = Result<pb::AppendReply, Status>> {
     requests.then(move |request| {
@@ -140,9 +107,8 @@ fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the replica has stopped: {error}"))
 }
 
-#[async_trait]
-impl<M: StateMachine> Handler for GroupHandler<M> {
-    fn stream(
+impl GroupHandler {
+    pub fn stream(
         &self,
         requests: BoxStream<'static, AppendEntriesRequest<C>>,
     ) -> BoxStream<'static, Result<pb::AppendReply, Status>> {
@@ -167,13 +133,14 @@ impl<M: StateMachine> Handler for GroupHandler<M> {
         replies.take_until(self.stop.clone().cancelled_owned()).boxed()
     }
 
-    fn stage_ssts(&self, request: &mut pb::AppendRequest) {
+    /// Writes the SSTs that the entries carry, so that the shared log writer only has to rename them.
+    pub fn stage_ssts(&self, request: &mut pb::AppendRequest) {
         for entry in request.entries.iter_mut().filter(|entry| !entry.table.is_empty()) {
-            entry.table = self.stager.stage(&**self.replica.dir.disk(), entry.table.clone());
+            entry.table = self.stager.stage(&**self.replica.dir().disk(), entry.table.clone());
         }
     }
 
-    async fn heartbeat(&self, request: AppendEntriesRequest<C>) -> Result<pb::AppendReply, Status> {
+    pub async fn heartbeat(&self, request: AppendEntriesRequest<C>) -> Result<pb::AppendReply, Status> {
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let response = self.raft.append_entries(request).await.map_err(stopped)?;
@@ -182,11 +149,12 @@ impl<M: StateMachine> Handler for GroupHandler<M> {
         Ok(convert::append_reply(&answer, self.clock.now_ms()))
     }
 
-    fn stream_ended(&self) {
+    /// Counts the end of a stream that this replica shared with others.
+    pub fn stream_ended(&self) {
         drop(Ending(self.ended.clone()));
     }
 
-    async fn vote(&self, request: VoteRequest<C>, pre_vote: bool) -> Result<pb::VoteReply, Status> {
+    pub async fn vote(&self, request: VoteRequest<C>, pre_vote: bool) -> Result<pb::VoteReply, Status> {
         let asked = request.vote;
         let response = match pre_vote {
             true => self.raft.pre_vote(request).await,
@@ -205,11 +173,11 @@ impl<M: StateMachine> Handler for GroupHandler<M> {
             granted: response.vote_granted,
             last: response.last_log_id.as_ref().map(convert::log_id),
             clock_ms: self.clock.now_ms(),
-            unapplied: next(&response.last_log_id).saturating_sub(*self.replica.applied_next.borrow()),
+            unapplied: next(&response.last_log_id).saturating_sub(self.replica.applied_next()),
         })
     }
 
-    async fn transfer_leader(
+    pub async fn transfer_leader(
         &self,
         request: TransferLeaderRequest<C>,
     ) -> Result<pb::TransferLeaderReply, Status> {
@@ -219,7 +187,7 @@ impl<M: StateMachine> Handler for GroupHandler<M> {
         })
     }
 
-    async fn install_snapshot(
+    pub async fn install_snapshot(
         &self,
         begin: pb::SnapshotBegin,
         mut frames: Streaming<pb::SnapshotFrame>,
@@ -229,7 +197,7 @@ impl<M: StateMachine> Handler for GroupHandler<M> {
         };
         let vote = begin.vote.as_ref().map(convert::vote_from);
         let vote = vote.ok_or_else(|| Status::invalid_argument("the leader's vote is missing"))?;
-        let guard = self.replica.dir.guard(self.replica.dir.temporary());
+        let guard = self.replica.dir().guard(self.replica.dir().temporary());
         let receive = super::receive::receive(guard, &begin, &mut frames, self.chunk_patience);
         let data = tokio::select! {
             data = receive => data?,
@@ -240,7 +208,7 @@ impl<M: StateMachine> Handler for GroupHandler<M> {
                 return stopped("shut down");
             }
             let error = crate::error::describe(&error);
-            tracing::error!(replica = %self.replica.id, %error, "a received snapshot is refused");
+            tracing::error!(replica = %self.replica.id(), %error, "a received snapshot is refused");
             Status::data_loss(format!("the snapshot cannot be used: {error}"))
         })?;
         let snapshot = Snapshot { meta: data.meta.clone(), snapshot: data };

@@ -15,7 +15,7 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::handler::Handler;
+use super::handler::GroupHandler;
 use super::hearing::Hearing;
 use super::link::RAFT_MESSAGE_BYTES_MAX;
 use crate::convert::{self, Route};
@@ -27,7 +27,7 @@ use crate::raft_types::C;
 #[derive(Clone)]
 pub struct RaftServer {
     cluster: ClusterId,
-    groups: Arc<RwLock<BTreeMap<ReplicaId, Arc<dyn Handler>>>>,
+    groups: Arc<RwLock<BTreeMap<ReplicaId, Arc<GroupHandler>>>>,
     /// Whether the last replica has left. What is for all of them ends then: it would keep the server from stopping.
     deserted: Arc<watch::Sender<bool>>,
 }
@@ -70,7 +70,7 @@ impl RaftServer {
     }
 
     /// The replica on the route, and who speaks.
-    fn find(&self, route: Option<pb::Route>) -> Result<(Arc<dyn Handler>, MemberId), Status> {
+    fn find(&self, route: Option<pb::Route>) -> Result<(Arc<GroupHandler>, MemberId), Status> {
         let route = route.ok_or_else(|| Status::invalid_argument("route is missing"))?;
         refuse_protocol(route.protocol).map_err(Status::failed_precondition)?;
         let route = Route::from(route);
@@ -104,7 +104,7 @@ impl RaftServer {
 /// Who is to hear a heartbeat, and what.
 pub(super) struct Listener {
     pub replica: ReplicaId,
-    pub handler: Arc<dyn Handler>,
+    pub handler: Arc<GroupHandler>,
     pub request: AppendEntriesRequest<C>,
 }
 

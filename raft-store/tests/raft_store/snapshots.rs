@@ -1,15 +1,14 @@
 //! Snapshots, purged logs, new members.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use common::machine::{APPEND, Answer, BURY, PUT, Query, command, noise};
-use common::{Cluster, Node, PATIENCE, crash_image, eventually, single};
+use flotilla_raft_store::test_machine::{APPEND, Answer, BURY, PUT, Query, command, noise};
 use flotilla_raft_store::{Disk, GroupLimits, RocksDisk, RocksOptions};
 use flotilla_types::MemberId;
+
+use crate::common::{Cluster, Node, PATIENCE, crash_image, eventually, single};
 
 /// A snapshot every 20 entries, and only 5 entries kept: everything that can go wrong with snapshots does so often.
 fn tiny() -> GroupLimits {
@@ -96,7 +95,7 @@ async fn a_large_group_keeps_its_log_for_a_member_that_is_away_for_a_moment() {
     let away = leader % 3 + 1;
     cluster.caught_up(away, leader).await;
     let had = cluster.nodes[&away].group.status().last_log;
-    let dir = cluster.dir(away).join("data").join(common::replica(away).to_string());
+    let dir = cluster.dir(away).join("data").join(crate::common::replica(away).to_string());
     let database = || std::fs::read(dir.join("CURRENT")).expect("it names the database");
     let before = database();
     cluster.kill(away).await;
@@ -132,7 +131,7 @@ async fn a_log_is_not_kept_without_end_for_a_slow_snapshot() {
 async fn a_leader_whose_snapshot_has_rotted_lets_another_one_send() {
     let cluster = filled_and_a_stranger(tiny()).await;
     let (rotten, new) = (cluster.leader().await, &cluster.nodes[&4]);
-    let dir = cluster.dir(rotten.n).join("data").join(common::replica(rotten.n).to_string());
+    let dir = cluster.dir(rotten.n).join("data").join(crate::common::replica(rotten.n).to_string());
     let inside =
         |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let large = |file: &PathBuf| file.metadata().is_ok_and(|file| file.len() > 500_000);
@@ -198,9 +197,9 @@ async fn members_come_and_go() {
     cluster.caught_up(4, cluster.leader().await.n).await;
     assert_eq!(cluster.nodes[&4].group.read_local(Query::Count("row")), Ok(Answer::Count(50)));
     gone.group.shutdown().await;
-    gone.store.destroy_replica(common::replica(removed)).await.expect("destroy");
+    gone.store.destroy_replica(crate::common::replica(removed)).await.expect("destroy");
     assert_eq!(gone.store.replicas().expect("list"), []);
-    assert!(!cluster.dir(removed).join("data").join(common::replica(removed).to_string()).exists());
+    assert!(!cluster.dir(removed).join("data").join(crate::common::replica(removed).to_string()).exists());
     gone.stop().await;
     cluster.stop().await;
 }
@@ -278,7 +277,7 @@ async fn the_space_of_swept_rows_comes_back_on_an_idle_node() {
 
 /// The replica's live database, opened without what its log says.
 fn rows_on_disk(node_dir: &Path, prefix: &str) -> usize {
-    let replica_dir = node_dir.join("data").join(common::replica(1).to_string());
+    let replica_dir = node_dir.join("data").join(crate::common::replica(1).to_string());
     let data = RocksDisk::new(&RocksOptions::default()).open_data(&replica_dir.join("db-1")).expect("open");
     let start = format!("k{prefix}").into_bytes();
     data.snapshot().scan(&start, &flotilla_types::engine::prefix_end(&start)).count()
@@ -321,7 +320,7 @@ async fn a_snapshot_whose_removal_was_cut_short_does_no_harm() {
     node.group.snapshot_now().await.expect("nothing to do");
     assert!(started.elapsed() < PATIENCE, "it waits for nothing");
     node.stop().await;
-    let replica_dir = dir.path().join("data").join(common::replica(1).to_string());
+    let replica_dir = dir.path().join("data").join(crate::common::replica(1).to_string());
     let cut = replica_dir.join("snapshot-1-1-1");
     std::fs::create_dir_all(&cut).expect("create");
     std::fs::write(cut.join("000007.sst"), "half").expect("write");

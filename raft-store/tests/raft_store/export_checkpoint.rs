@@ -1,13 +1,12 @@
 //! Pins: one moment of a replica, readable while it goes on, gone with its last user or with a crash.
 
-mod common;
-
 use std::path::{Path, PathBuf};
 
-use common::machine::{APPEND, Answer, Query, command};
-use common::{Node, PATIENCE, crash_image, eventually, single};
 use flotilla_raft_store::GroupLimits;
+use flotilla_raft_store::test_machine::{APPEND, Answer, Query, command};
 use flotilla_types::{Reader, StateMachine};
+
+use crate::common::{Node, PATIENCE, crash_image, eventually, single};
 
 fn temporary(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();

@@ -1,12 +1,11 @@
 //! How fast it is, on this machine, in one process: `cargo test --release -- --ignored --nocapture rate`.
 
-mod common;
-
 use std::time::{Duration, Instant};
 
-use common::Cluster;
-use common::machine::{PUT, Query, command};
 use flotilla_raft_store::GroupLimits;
+use flotilla_raft_store::test_machine::{PUT, Query, command};
+
+use crate::common::Cluster;
 
 const TIME: Duration = Duration::from_secs(3);
 

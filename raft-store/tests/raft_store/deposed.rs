@@ -8,8 +8,6 @@
 //!             the other arrives: it answers the entry, not what was sent after it
 //! ```
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,10 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use common::machine::{Answer, Kv, PUT, Query, command};
-use common::{CLUSTER, PATIENCE, eventually, replica};
 use flotilla_env::Environment;
 use flotilla_env::net::{GrpcService, Lane, Listener, Network, NetworkError, TcpNetwork};
+use flotilla_raft_store::test_machine::{Answer, Kv, PUT, Query, command};
 use flotilla_raft_store::{
     Group, GroupOptions, Peer, ProposeError, RaftServer, RaftTimings, Store, StoreOptions,
 };
@@ -31,6 +28,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::service::Routes;
+
+use crate::common::{CLUSTER, PATIENCE, eventually, replica};
 
 const LANES: [Lane; 4] = [Lane::Heartbeat, Lane::Append, Lane::Bulk, Lane::Client];
 

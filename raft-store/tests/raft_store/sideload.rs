@@ -1,17 +1,18 @@
 //! Rows that come beside their command: one file for the log and the rows of each replica, whatever happens in between.
 
-mod common;
-
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use common::disk::HookedDisk;
-use common::machine::{APPEND, Answer, Command, FILL, FILL_ROW_BYTES, FILLED, Kv, PUT, Query, command};
-use common::{CLUSTER, Cluster, Node, PATIENCE, crash_image, eventually, replica, single};
 use flotilla_env::Environment;
+use flotilla_raft_store::test_machine::{
+    APPEND, Answer, Command, FILL, FILL_ROW_BYTES, FILLED, Kv, PUT, Query, command,
+};
 use flotilla_raft_store::{Group, GroupLimits, GroupOptions, ProposeError, ReadError, Store, StoreOptions};
 use flotilla_types::NodeId;
+
+use crate::common::disk::HookedDisk;
+use crate::common::{CLUSTER, Cluster, Node, PATIENCE, crash_image, eventually, replica, single};
 
 /// Rows of one command.
 const ROWS: usize = 300;

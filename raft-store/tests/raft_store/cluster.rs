@@ -1,16 +1,15 @@
 //! Three replicas over real gRPC and real RocksDB: writes, reads, failover, restart.
 
-mod common;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use common::disk::HookedDisk;
-use common::machine::{APPEND, Answer, Command, PUT, Query, command, round_trips};
-use common::{Cluster, PATIENCE, eventually};
+use flotilla_raft_store::test_machine::{APPEND, Answer, Command, PUT, Query, command, round_trips};
 use flotilla_raft_store::{Disk, GroupLimits, MemberError, ProposeError, ReadError};
 use flotilla_types::{MemberId, NodeId};
+
+use crate::common::disk::HookedDisk;
+use crate::common::{Cluster, PATIENCE, eventually};
 
 fn value(bytes: &'static [u8]) -> Answer {
     Answer::Value(Some(bytes.into()))

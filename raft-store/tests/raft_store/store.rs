@@ -1,22 +1,21 @@
 //! Disks that are not ours, in use, damaged or incomplete; replicas that die.
 
-mod common;
-
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use common::disk::HookedDisk;
-use common::machine::{APPEND, Answer, FAIL, Kv, PANIC, PUT, Query, command};
-use common::{CLUSTER, Node, PATIENCE, crash_image, eventually, replica, single};
 use flotilla_env::Environment;
+use flotilla_raft_store::test_machine::{APPEND, Answer, FAIL, Kv, PANIC, PUT, Query, command};
 use flotilla_raft_store::{
     Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, ReadError, ReplicaId, RocksDisk,
     RocksOptions, Role, Store, StoreError, StoreOptions,
 };
 use flotilla_types::{ClusterId, GroupId, MemberId, NodeId, WriteBatch};
+
+use crate::common::disk::HookedDisk;
+use crate::common::{CLUSTER, Node, PATIENCE, crash_image, eventually, replica, single};
 
 fn open(dir: &Path) -> Result<Arc<Store>, StoreError> {
     Store::open(StoreOptions::new(dir, CLUSTER, NodeId(1)), &Environment::real())

@@ -1,14 +1,13 @@
 //! A node is given an old copy of its disk. Nothing on that disk says what is missing, and the group is idle: no new entry shows it.
 
-mod common;
-
 use std::time::Duration;
 
-use common::machine::{APPEND, Answer, Query, command};
-use common::{Cluster, PATIENCE, crash_image, eventually};
 use flotilla_raft_store::GroupLimits;
+use flotilla_raft_store::test_machine::{APPEND, Answer, Query, command};
 use flotilla_types::MemberId;
 use tokio::time::{Instant, sleep};
+
+use crate::common::{Cluster, PATIENCE, crash_image, eventually};
 
 /// What a node does when it leads: whoever is missing learns, and votes once it has caught up.
 async fn keep_members(cluster: &Cluster) {

@@ -1,8 +1,6 @@
 //! A cluster of replicas of one group in one process, over real gRPC and real RocksDB.
-#![allow(dead_code)]
 
 pub mod disk;
-pub mod machine;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,12 +9,12 @@ use std::time::Duration;
 
 use flotilla_env::Environment;
 use flotilla_env::failpoints::Faults;
+use flotilla_raft_store::test_machine::{Answer, Command, Kv, Query, Response};
 use flotilla_raft_store::{
     Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, RaftServer, RaftTimings, ReplicaId, Store,
     StoreOptions,
 };
 use flotilla_types::{ClusterId, ConfigNum, GroupId, MemberId, NodeId};
-use machine::{Answer, Command, Kv, Query, Response};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;

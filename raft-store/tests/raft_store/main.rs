@@ -1,0 +1,11 @@
+//! Tests of Raft groups through the public API, over real gRPC and real RocksDB.
+
+mod cluster;
+mod common;
+mod deposed;
+mod export_checkpoint;
+mod log_reversion;
+mod rate;
+mod sideload;
+mod snapshots;
+mod store;
