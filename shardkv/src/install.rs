@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_types::mutants::{self, Bug};
-use flotilla_types::{ConfigNum, EngineError, GroupId, Reader, ShardId, Txn, shard_of_key};
+use flotilla_types::{ConfigNum, EngineError, GroupId, ShardId, Txn, shard_of_key};
 
 use crate::api::{Chunk, Code, Last, Reply, Row, RowKind, TransferCursor, TransferPhase};
 use crate::bulk::NewRow;
 use crate::check::check_key;
 use crate::kv::{ShardKv, done};
-use crate::rows::{RowKey, ShardPrefix, Table};
+use crate::rows::RowKey;
 use crate::session::decode_session;
 use crate::shard_txn::{Lane, ShardTxn};
 use crate::state::{Phase, Pulling, Serving};
