@@ -8,13 +8,13 @@ use bytes::Bytes;
 use flotilla_types::EngineError;
 use futures::future::BoxFuture;
 
-use crate::data::engine::DataEngine;
-use crate::data::memory::SharedMemory;
-use crate::data::rocks::RocksData;
 use crate::files::{Files, SystemFiles};
 use crate::log::engine::LogEngine;
 use crate::log::rocks::RocksLog;
-use crate::log::tables::TablesPlace;
+use crate::log::sideload::SideloadDir;
+use crate::state::engine::DataEngine;
+use crate::state::memory::SharedMemory;
+use crate::state::rocks::RocksData;
 
 /// Everything that a node keeps.
 pub trait Disk: Send + Sync + 'static {
@@ -66,7 +66,7 @@ impl Default for RocksOptions {
 pub struct RocksDisk {
     memory: SharedMemory,
     fsync: bool,
-    tables: TablesPlace,
+    tables: SideloadDir,
 }
 
 impl RocksDisk {
@@ -74,7 +74,7 @@ impl RocksDisk {
     pub fn new(options: &RocksOptions) -> Self {
         crate::rocks::allow_flushes();
         let memory = SharedMemory::new(options.cache_bytes, options.write_buffer_bytes);
-        Self { memory, fsync: !options.unsafe_no_fsync, tables: TablesPlace::default() }
+        Self { memory, fsync: !options.unsafe_no_fsync, tables: SideloadDir::default() }
     }
 }
 

@@ -12,15 +12,15 @@ use flotilla_proto::raft_v1::snapshot_frame::Frame;
 use prost::Message;
 
 use crate::convert;
-use crate::data::dir::DirGuard;
 use crate::disk::{Disk, RocksDisk, RocksOptions};
 use crate::files::SystemFiles;
 use crate::log::keys::LogKey;
-use crate::log::mark::Mark;
-use crate::log::record::{AppliedState, Format, ReplicaState, Round, seal, unseal};
+use crate::log::record::{AppliedState, BatchSequence, Format, ReplicaState, seal, unseal};
+use crate::log::sync_marker::SyncMarker;
 use crate::log::wal;
-use crate::net::receive::Received;
+use crate::state::dir::DirGuard;
 use crate::store::Store;
+use crate::transport::snapshot::recv::Received;
 
 /// The wire between members: what converts, converts back to the same.
 pub fn raft(data: &[u8]) {
@@ -64,7 +64,7 @@ pub fn log(data: &[u8]) {
         0 => drop(LogKey::decode(body).map(|key| assert_eq!(key.encode(), body))),
         1 => drop(unseal::<ReplicaState>(b"key", &Bytes::copy_from_slice(body))),
         2 => stored::<Format>(body),
-        3 => stored::<Round>(body),
+        3 => stored::<BatchSequence>(body),
         4 => stored::<ReplicaState>(body),
         5 => applied(body),
         6 => mark(body),
@@ -106,9 +106,9 @@ fn mark(body: &[u8]) {
     let dir = Dir::new();
     let path = dir.0.join("mark");
     fs::write(&path, body).expect("a temporary directory takes a file");
-    if let Ok((mark, round)) = Mark::open(&SystemFiles, &path) {
+    if let Ok((mark, round)) = SyncMarker::open(&SystemFiles, &path) {
         mark.write(round.wrapping_add(1)).expect("it is open for writing");
-        drop(Mark::open(&SystemFiles, &path).expect("the other slot was written"));
+        drop(SyncMarker::open(&SystemFiles, &path).expect("the other slot was written"));
     }
 }
 

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use flotilla_types::MemberId;
 use openraft::alias;
 
-use crate::data::state_machine::RaftStateMachineImpl;
 use crate::ids::Peer;
 use crate::runtime::Tokio;
+use crate::state::state_machine::RaftStateMachineImpl;
 
 /// Where Raft's own tasks and timers run: tokio. Its random numbers (election timeouts) derive from the seed of
 /// the scope that a task was spawned in, and the seeds come from the environment: whatever calls into openraft and
@@ -43,7 +43,7 @@ pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<C>;
 pub(crate) struct Commands {
     /// An encoded `CommandBatch`.
     pub batch: Bytes,
-    /// The rows that its last command brings, as [`crate::DataEngine::table`] made them; empty: none.
+    /// The rows that its last command brings, as [`crate::DataEngine::build_sst`] made them; empty: none.
     pub table: Bytes,
 }
 

@@ -15,7 +15,7 @@ pub(crate) fn rocks_io(error: rocksdb::Error) -> io::Error {
 }
 
 /// Opens a database again for a while if this very process has not quite closed it yet.
-pub(crate) fn open_patiently<T>(
+pub(crate) fn open_with_retry<T>(
     mut open: impl FnMut() -> Result<T, rocksdb::Error>,
 ) -> Result<T, rocksdb::Error> {
     for _ in 0..OPEN_ATTEMPTS {

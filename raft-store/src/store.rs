@@ -21,7 +21,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::blocking::blocking;
-use crate::data::dir::ReplicaDir;
 use crate::disk::{Disk, RocksDisk, RocksOptions};
 use crate::error::StoreError;
 use crate::files::{Files, Lock, SystemFiles, create_dir_durably, sync_name, tree_bytes, write_durably};
@@ -29,11 +28,12 @@ use crate::group::heartbeat;
 use crate::ids::ReplicaId;
 use crate::log::engine::LogEngine;
 use crate::log::keys::LogKey;
-use crate::log::mark::Mark;
-use crate::log::record::{Destroyed, Format, Round, seal, unseal};
+use crate::log::record::{BatchSequence, Destroyed, Format, seal, unseal};
+use crate::log::sync_marker::SyncMarker;
 use crate::log::writer::{LogWriter, Writer};
-use crate::net::exchange::Ways;
-use crate::net::link::Addresses;
+use crate::state::dir::ReplicaDir;
+use crate::transport::coalesced_heartbeat::sender::HeartbeatSenders;
+use crate::transport::peer_client::Addresses;
 use flotilla_env::RateLimiter;
 
 /// The only data format that this build reads and writes. Formats 1 to 3 were never released.
@@ -105,7 +105,7 @@ pub struct Store {
     pub(crate) log: Arc<dyn LogEngine>,
     pub(crate) throttle: RateLimiter,
     pub(crate) addresses: Arc<Addresses>,
-    pub(crate) ways: Arc<Ways>,
+    pub(crate) heartbeat_senders: Arc<HeartbeatSenders>,
     /// Its leaders count their heartbeats from here.
     pub(crate) since: Instant,
     open: Mutex<BTreeSet<ReplicaId>>,
@@ -156,7 +156,7 @@ impl Store {
             log,
             throttle: RateLimiter::new(0).with_max_wait(SNAPSHOT_CHUNK_WAIT_MAX),
             addresses: Arc::default(),
-            ways: Arc::default(),
+            heartbeat_senders: Arc::default(),
             since: last_moment(&*env.clock),
             open: Mutex::default(),
             _lock: lock,
@@ -376,7 +376,7 @@ fn create_identity(dir: &Path, options: &StoreOptions, disk: DiskId) -> Result<D
         move |source| StoreError::io(format!("create {what} in {}", dir.display()), source)
     };
     options.disk.open_log(&dir.join("log")).and_then(|log| first_round(&*log)).map_err(failed("a log"))?;
-    drop(Mark::create(files, &dir.join("mark")).map_err(failed("the log's mark"))?);
+    drop(SyncMarker::create(files, &dir.join("mark")).map_err(failed("the log's mark"))?);
     let identity = DiskIdentity { format: FORMAT, cluster: options.cluster, node: options.node, disk };
     write_identity(files, dir, identity).map_err(failed("an identity"))?;
     Ok(identity)
@@ -401,7 +401,7 @@ fn first_round(log: &dyn LogEngine) -> io::Result<()> {
     log.write(batch)
 }
 
-type OpenLog = (Arc<dyn LogEngine>, Mark, u64);
+type OpenLog = (Arc<dyn LogEngine>, SyncMarker, u64);
 
 /// Opens the log and compares it with its mark.
 fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
@@ -415,14 +415,14 @@ fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
         };
         StoreError::stored(format!("the log's mark in {}", dir.display()), io::Error::new(kind, error))
     };
-    let (mark, marked) = Mark::open(disk.files(), &dir.join("mark")).map_err(mark_failed)?;
+    let (mark, marked) = SyncMarker::open(disk.files(), &dir.join("mark")).map_err(mark_failed)?;
     let log = disk.open_log(&path).map_err(corrupt)?;
     let key = LogKey::Format.encode();
     let format = log.get(&key).map_err(corrupt)?;
-    let key_round = LogKey::Round.encode();
+    let key_round = LogKey::BatchSequence.encode();
     let round = log.get(&key_round).map_err(corrupt)?;
     let recovered = match round {
-        Some(stored) => unseal::<Round>(&key_round, &stored).map_err(corrupt)?.number,
+        Some(stored) => unseal::<BatchSequence>(&key_round, &stored).map_err(corrupt)?.number,
         None => 0,
     };
     let version = format.map(|stored| unseal::<Format>(&key, &stored)).transpose().map_err(corrupt)?;

@@ -13,15 +13,15 @@ use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
 use crate::convert::vote_from;
-use crate::data::dir::ReplicaDir;
-use crate::data::snapshot::StoredSnapshot;
-use crate::data::state_machine::RaftStateMachineImpl;
-use crate::data::view::Replica;
 use crate::ids::ReplicaId;
 use crate::log::replica::{ReplicaLog, read_state};
 use crate::log::store::LogStore;
 use crate::log::writer::Done;
 use crate::raft_types::{C, Entry, LogId, Payload, Runtime, SnapshotMeta};
+use crate::state::dir::ReplicaDir;
+use crate::state::snapshot::StoredSnapshot;
+use crate::state::state_machine::RaftStateMachineImpl;
+use crate::state::view::Replica;
 use crate::store::{Store, StoreOptions};
 use crate::test_machine::Kv;
 
@@ -112,7 +112,7 @@ async fn a_received_snapshot_is_checked_before_it_is_kept() {
     machine.replica.verify_snapshot(&snapshot, &CancellationToken::new()).expect("sound");
     let copy = |name: &str, meta| {
         let path = machine.replica.dir().path().join(name);
-        crate::data::dir::copy_database(&crate::files::SystemFiles, snapshot.path(), &path).expect("copy");
+        crate::state::dir::copy_database(&crate::files::SystemFiles, snapshot.path(), &path).expect("copy");
         StoredSnapshot { meta, guard: machine.replica.dir().guard(path) }
     };
     let other =

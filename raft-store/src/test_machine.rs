@@ -1,7 +1,7 @@
 //! A small key-value state machine for this crate's unit and integration tests.
 //!
-//! It is public, and not behind a feature, so that tests and the server share one build of this crate. Nothing
-//! in the server refers to it, so the linker drops it.
+//! It is public, and not behind a feature, so that tests and the server share one build of this crate.
+//! Nothing in the server refers to it, so the linker drops it.
 
 use bytes::Bytes;
 use flotilla_types::state_machine::Bulk;

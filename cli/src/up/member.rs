@@ -102,8 +102,7 @@ fn command(dir: &ClusterDir, program: &Path, node: u32, ports: &Ports, data: &Pa
     if record.stage == Stage::New && node <= record.controllers() && is_empty(data) {
         command.arg("--bootstrap");
     }
-    // Neither Ctrl-C nor the end of the terminal reaches a group of its own. Not a session of its own: Linux shares processors out by
-    // session first, so what one node does in the background would hold up the others (wiki/decisions/0020).
+    // In a process group of its own, the node is reached neither by Ctrl-C nor by the terminal's hangup.
     command.process_group(0);
     command.stdin(Stdio::null()).stdout(open()?).stderr(open()?);
     Ok(command)

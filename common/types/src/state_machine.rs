@@ -11,7 +11,8 @@
 //!
 //! `apply` never emits I/O: an emitted effect would run on every replica and be lost with the leader that
 //! held it. [`StateMachine::actions`] derives the I/O from the state instead, so the next leader finds it
-//! again. The leader's reconciler performs it and proposes the command that [`StateMachine::resolve`] returns.
+//! again. The leader's reconciler performs it and proposes the command that [`StateMachine::resolve`]
+//! returns.
 //!
 //! [`StateMachine`] is what correctness needs. [`Hints`] holds the optional performance hooks.
 
@@ -27,7 +28,8 @@ use crate::wire::Wire;
 ///
 /// An implementation must keep these rules, or replicas diverge:
 ///
-/// 1. `apply` is deterministic: the same state and command give the same writes and response on every replica.
+/// 1. `apply` is deterministic: the same state and command give the same writes and response on every
+///    replica.
 /// 2. A refusal is a value in the response. `Err` means that the storage failed, and it stops the replica.
 /// 3. `self` mirrors the stored data: after `finish_batch`, `open` returns an equal state machine.
 /// 4. A command holds only fields that every replica knows. A replica that finds an unknown field stops.

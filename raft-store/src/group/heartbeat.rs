@@ -12,8 +12,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::options::RaftTimings;
-use crate::net::link::Links;
 use crate::raft_types::Raft;
+use crate::transport::peer_client::PeerClients;
 
 /// Between two heartbeats that are not left out, as a rule.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(RaftTimings::CALM_MS);
@@ -21,7 +21,7 @@ pub(crate) const INTERVAL: Duration = Duration::from_millis(RaftTimings::CALM_MS
 const BEGINNING: Duration = Duration::from_millis(5);
 
 /// Sends heartbeats while this replica leads. Runs until the replica stops.
-pub(crate) async fn send(raft: Raft, links: Links) {
+pub(crate) async fn send(raft: Raft, links: PeerClients) {
     let since = links.since;
     let [interval, calm] = [links.timings.heartbeat_ms, links.timings.calm_ms()].map(Duration::from_millis);
     let mut moment = since;
@@ -35,7 +35,7 @@ pub(crate) async fn send(raft: Raft, links: Links) {
             moment = next(since, interval, Instant::now());
         }
         sleep_until(moment).await;
-        let begun = links.followers.number();
+        let begun = links.read_index_acks.number();
         // Whoever was deposed meanwhile sends nothing.
         if raft.trigger().heartbeat().await.is_err() {
             return;
@@ -45,7 +45,7 @@ pub(crate) async fn send(raft: Raft, links: Links) {
         let members = server.borrow_watched().membership_config.clone();
         let others = members.nodes().map(|(member, _)| *member).filter(|id| *id != links.own.member);
         let others: Vec<MemberId> = others.collect();
-        if timeout_at(moment, links.followers.all_heard(&others, begun)).await.is_ok() {
+        if timeout_at(moment, links.read_index_acks.all_heard(&others, begun)).await.is_ok() {
             moment = next(since, calm, now);
         }
     }

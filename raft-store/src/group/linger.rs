@@ -1,8 +1,9 @@
 //! Decides when a leader holds back a small entry so that more commands share it. Time comes from the caller.
 //!
-//! Every entry costs each member messages and an fsync, however little it holds. With many independent writers,
-//! a leader that proposes at once spends most of its CPU on tiny entries. So it spaces them one and a half commit
-//! latencies apart, up to a configured maximum (compare Kafka's `linger.ms` and PostgreSQL's `commit_delay`).
+//! Every entry costs each member messages and an fsync, however little it holds. With many independent
+//! writers, a leader that proposes at once spends most of its CPU on tiny entries. So it spaces them one and
+//! a half commit latencies apart, up to a configured maximum (compare Kafka's `linger.ms` and PostgreSQL's
+//! `commit_delay`).
 //!
 //! The decision uses only what the group itself observes. An entry is proposed at once if
 //!

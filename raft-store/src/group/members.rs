@@ -9,15 +9,15 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
 use openraft::{ChangeMembers, Instant, RaftMetrics};
 
-use super::amnesia::Standing;
-use super::progress::Role;
+use super::log_reversion::MemberLog;
 use super::propose::leader;
-use super::{Group, amnesia};
+use super::status::Role;
+use super::{Group, log_reversion};
 use crate::error::MemberError;
 use crate::ids::Peer;
 use crate::log::replica::{ReplicaLog, next};
-use crate::net::link::Links;
 use crate::raft_types::{C, Raft};
+use crate::transport::peer_client::PeerClients;
 
 /// How many entries a voter may lack, or have yet to apply, that is to lead: what is on its way arrives before it stands.
 pub const LEADER_LAG_MAX: u64 = 1000;
@@ -113,7 +113,8 @@ impl<M: StateMachine> Group<M> {
     /// Whether this leader brings a member up to date that is far behind. Another leader would begin with a new snapshot.
     pub fn fills(&self) -> bool {
         let heard = self.heard(self.patience());
-        let is_far = |member, lag| lag > Some(LEADER_LAG_MAX) || self.inner.links.laggards.is_sending(member);
+        let is_far =
+            |member, lag| lag > Some(LEADER_LAG_MAX) || self.inner.links.snapshot_progress.is_sending(member);
         self.lag().into_iter().any(|(member, lag)| heard.contains(&member) && is_far(member, lag))
     }
 
@@ -154,7 +155,7 @@ impl<M: StateMachine> Group<M> {
         self.raft().trigger().transfer_leader(member).await.map_err(|_| MemberError::Stopped)?;
         let patience = Duration::from_millis(self.inner.timings.handover_ms_max);
         // The new leader is known once its first append has arrived.
-        let taken = |now: &super::progress::Progress| {
+        let taken = |now: &super::status::Progress| {
             now.role != Role::Leader && now.leader.as_ref().is_some_and(|(id, _)| *id != self.id().member)
         };
         let handed_over = match tokio::time::timeout(patience, progress.wait_for(taken)).await {
@@ -215,7 +216,7 @@ impl<M: StateMachine> Group<M> {
 pub(super) async fn obstacle(
     raft: &Raft,
     log: &ReplicaLog,
-    links: &Links,
+    links: &PeerClients,
     member: MemberId,
 ) -> Option<String> {
     let metrics = raft.metrics().borrow_watched().clone();
@@ -223,7 +224,8 @@ pub(super) async fn obstacle(
     let Some(peer) = Members::of(&metrics).voters.remove(&member) else {
         return Some("it is not a voter".to_owned());
     };
-    let Some(Standing { last, unapplied }) = amnesia::standing(links, member, &peer, metrics.vote).await
+    let Some(MemberLog { last, unapplied }) =
+        log_reversion::member_log(links, member, &peer, metrics.vote).await
     else {
         return Some("it does not answer; retry when it does".to_owned());
     };

@@ -1,18 +1,17 @@
-//! A Raft group, as its node uses it: one replica of it, here.
+//! One replica of a Raft group, as its node uses it.
 //!
 //! ```text
-//!   Group::open -> follower of an unknown leader -> initialize (once in the group's life), or added as a learner
-//!       |                                                                     |
-//!       |      propose, read, members ...  (only the leader)                  |
-//!       |      read_local, machine, watch  (every replica)                    |
-//!       '-> shutdown: hands over, drains, closes    |   stopped(): died by itself, and why
+//!   Group::open -> follower of an unknown leader -> initialize (once per group), or added as a learner
+//!       |      propose, read, members ...  (leader only)
+//!       |      read_local, machine, watch  (every replica)
+//!       '-> shutdown: transfers leadership and closes    |   stopped(): it failed, and why
 //! ```
 //!
-//! * [`options`]: patience and bounds. [`open`]: from the disk to a running replica.
-//! * [`propose`] and [`read`]: the two ways in. [`bulk`]: many rows at a time. [`members`]: who belongs to it.
-//! * [`keeper`]: keeps the log short. [`heartbeat`]: when a leader says that it is there. [`ticks`]: when the others look whether
-//!   it is. [`vacancy`]: what they do when its process has died. [`amnesia`]: what becomes of those that forgot something.
-//!   [`retention`]: the log that is kept for others. [`rot`]: a leader whose snapshot is damaged. [`progress`]: what may be watched.
+//! * Starting: [`options`], [`open`].
+//! * Requests: [`propose`] (with [`linger`] and [`sideload`]), [`read`], [`members`], [`status`].
+//! * Keeping the log short: [`log_compaction`], [`retention`].
+//! * Leadership: [`heartbeat`], [`ticks`], [`fast_failover`].
+//! * Damaged members: [`log_reversion`], [`corrupt_snapshot`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,38 +25,38 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::blocking::blocking;
-use crate::data::view::Replica;
 use crate::error::{Leader, ProposeError, ReadError, StoreError, describe};
 use crate::ids::{Peer, ReplicaId};
 use crate::log::replica::ReplicaLog;
-use crate::net::clocks::{Clocks, Opinion};
-use crate::net::handler::GroupHandler;
-use crate::net::link::Links;
 use crate::raft_types::Raft;
+use crate::state::view::Replica;
 use crate::store::{Claim, Store};
+use crate::transport::clock_skew::{Clocks, SkewStatus};
+use crate::transport::handler::GroupHandler;
+use crate::transport::peer_client::PeerClients;
 
-mod amnesia;
-mod bulk;
+mod corrupt_snapshot;
+mod fast_failover;
 pub(crate) mod heartbeat;
-mod keeper;
 mod linger;
+mod log_compaction;
+mod log_reversion;
 pub mod members;
 mod open;
 pub mod options;
-pub mod progress;
 mod propose;
 mod read;
 mod retention;
-mod rot;
+mod sideload;
+pub mod status;
 mod ticks;
-mod vacancy;
 
-use keeper::{Keeper, Purge};
+use log_compaction::{LogCompactor, Purge};
 use members::Members;
 use options::{GroupLimits, RaftTimings};
-use progress::{Progress, Role};
 use propose::Proposals;
 use read::Reads;
+use status::{Progress, Role};
 
 /// How long an election takes at most, if it goes well. Who has the votes and is not heard by then may be dead.
 const SUCCESSION: Duration = Duration::from_millis(50);
@@ -84,7 +83,7 @@ pub(crate) struct Inner<M: StateMachine> {
     pub replica: Arc<Replica<M>>,
     pub log: Arc<ReplicaLog>,
     pub timings: RaftTimings,
-    links: Links,
+    links: PeerClients,
     limits: GroupLimits,
     proposals: Proposals<M>,
     reads: Reads<M>,
@@ -164,7 +163,7 @@ impl<M: StateMachine> Group<M> {
     /// Calls `read` with what this replica has applied, the machine and its rows of one moment. The rows are held for so long. For whoever
     /// reads much of them, once: it drives nothing out of the cache.
     pub fn view<T>(&self, read: impl FnOnce(&M, &dyn flotilla_types::Reader) -> T) -> T {
-        self.inner.replica.survey(read)
+        self.inner.replica.read_no_fill_cache(read)
     }
 
     /// The machine of this replica's applied state.
@@ -189,9 +188,9 @@ impl<M: StateMachine> Group<M> {
         let opinion = || {
             let now_ms = self.inner.clock.now_ms();
             match self.opinion(now_ms) {
-                Opinion::Right => Some(now_ms),
-                Opinion::Wrong => Some(0),
-                Opinion::Unheard => None,
+                SkewStatus::Right => Some(now_ms),
+                SkewStatus::Wrong => Some(0),
+                SkewStatus::Unheard => None,
             }
         };
         if !self.is_leader() {
@@ -204,9 +203,9 @@ impl<M: StateMachine> Group<M> {
         tokio::time::timeout(patience, self.inner.clocks.until(opinion)).await.unwrap_or(0)
     }
 
-    fn opinion(&self, now_ms: u64) -> Opinion {
+    fn opinion(&self, now_ms: u64) -> SkewStatus {
         if self.inner.clocks.agreed(now_ms) {
-            return Opinion::Right;
+            return SkewStatus::Right;
         }
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -286,7 +285,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Builds a snapshot now and purges the log as the limits say.
     pub async fn snapshot_now(&self) -> Result<(), StoreError> {
-        let keeper = Keeper {
+        let keeper = LogCompactor {
             raft: self.raft().clone(),
             log: self.inner.log.clone(),
             replica: self.inner.replica.clone(),

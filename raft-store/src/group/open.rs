@@ -11,28 +11,28 @@ use openraft::errors::Fatal;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::keeper::{Keeper, phase_of};
+use super::log_compaction::{LogCompactor, phase_of};
 use super::options::{GroupOptions, RaftTimings, raft_config};
-use super::progress::{Progress, watch_raft};
 use super::propose::Proposals;
 use super::read::{Leadership, Reads};
-use super::{Group, Inner, amnesia, heartbeat, rot, ticks, vacancy};
+use super::status::{Progress, watch_raft};
+use super::{Group, Inner, corrupt_snapshot, fast_failover, heartbeat, log_reversion, ticks};
 use crate::blocking::blocking;
-use crate::data::apply::TOO_OLD;
-use crate::data::dir::ReplicaDir;
-use crate::data::erased::ErasedReplica;
-use crate::data::state_machine::RaftStateMachineImpl;
-use crate::data::sweep::sweep_forever;
-use crate::data::view::Replica;
 use crate::error::{StoreError, describe};
 use crate::ids::ReplicaId;
 use crate::log::replica::{ReplicaLog, next, read_state};
 use crate::log::store::LogStore;
-use crate::net::handler::{GroupHandler, Heard};
-use crate::net::link::Links;
-use crate::net::sst_staging::Stager;
 use crate::raft_types::{C, Raft, Runtime};
+use crate::state::apply::TOO_OLD;
+use crate::state::dir::ReplicaDir;
+use crate::state::erased::ErasedReplica;
+use crate::state::range_gc::collect_garbage_forever;
+use crate::state::state_machine::RaftStateMachineImpl;
+use crate::state::view::Replica;
 use crate::store::Store;
+use crate::transport::handler::{GroupHandler, Heard};
+use crate::transport::peer_client::PeerClients;
+use crate::transport::sst_staging::Stager;
 
 impl<M: StateMachine> Group<M> {
     /// Opens a replica, or makes a new one if this disk never had it, and starts it. It takes part once peers can
@@ -47,7 +47,7 @@ impl<M: StateMachine> Group<M> {
         let (claim, faults) = (store.claim(id)?, env.faults.clone());
         let (log, replica) = open_storage::<M>(id, machine, store, limits.tail_bytes_max, &faults).await?;
         let links = links_of(id, store, env, &timings);
-        let (clocks, followers) = (links.clocks.clone(), links.followers.clone());
+        let (clocks, read_index_acks) = (links.clocks.clone(), links.read_index_acks.clone());
         let raft =
             start_raft(config, links.clone(), log.clone(), replica.clone(), env.random.next_u64()).await;
         let raft = raft.map_err(|error| StoreError::Stopped { replica: id, reason: describe(&error) })?;
@@ -57,11 +57,15 @@ impl<M: StateMachine> Group<M> {
         let (proposals, coalesce) =
             Proposals::new(raft.clone(), progress.clone(), &limits, &timings, writer, faults.clone());
         spawner.spawn(coalesce);
-        let leadership = Leadership::new(raft.clone(), followers, progress.clone(), &timings);
+        let leadership = Leadership::new(raft.clone(), read_index_acks, progress.clone(), &timings);
         let (reads, read) = Reads::new(leadership, replica.clone(), &limits, &timings, spawner.clone());
         spawner.spawn(read);
-        spawner.spawn(sweep_forever(replica.clone(), phase_of(id.member), limits.sweep_in_turns_bytes));
-        let keeper = Keeper {
+        spawner.spawn(collect_garbage_forever(
+            replica.clone(),
+            phase_of(id.member),
+            limits.sweep_in_turns_bytes,
+        ));
+        let keeper = LogCompactor {
             raft: raft.clone(),
             log: log.clone(),
             replica: replica.clone(),
@@ -112,7 +116,7 @@ impl<M: StateMachine> Group<M> {
 #[inline(never)]
 fn start_raft(
     config: Arc<openraft::Config>,
-    links: Links,
+    links: PeerClients,
     log: Arc<ReplicaLog>,
     replica: Arc<dyn ErasedReplica>,
     seed: u64,
@@ -124,8 +128,8 @@ fn start_raft(
 }
 
 /// The ways to the other members.
-fn links_of(id: ReplicaId, store: &Store, env: &Environment, timings: &RaftTimings) -> Links {
-    Links {
+fn links_of(id: ReplicaId, store: &Store, env: &Environment, timings: &RaftTimings) -> PeerClients {
+    PeerClients {
         network: env.network.clone(),
         cluster: store.identity().cluster,
         own: id,
@@ -133,20 +137,20 @@ fn links_of(id: ReplicaId, store: &Store, env: &Environment, timings: &RaftTimin
         since: store.since,
         addresses: store.addresses.clone(),
         throttle: store.throttle.clone(),
-        ways: store.ways.clone(),
+        heartbeat_senders: store.heartbeat_senders.clone(),
         spawner: env.spawner.clone(),
         clocks: Arc::default(),
-        followers: Arc::default(),
-        laggards: Arc::default(),
+        read_index_acks: Arc::default(),
+        snapshot_progress: Arc::default(),
         faults: env.faults.clone(),
     }
 }
 
 /// Says that this replica leads, and looks whether the others remember; or looks whether another one still leads.
-fn look_after_others(handler: &GroupHandler, log: &Arc<ReplicaLog>, links: &Links, spawner: &Spawner) {
+fn look_after_others(handler: &GroupHandler, log: &Arc<ReplicaLog>, links: &PeerClients, spawner: &Spawner) {
     let raft = &handler.raft;
-    spawner.spawn(amnesia::watch(raft.clone(), links.clone()));
-    spawner.spawn(rot::watch(
+    spawner.spawn(log_reversion::watch(raft.clone(), links.clone()));
+    spawner.spawn(corrupt_snapshot::watch(
         raft.clone(),
         handler.replica.clone(),
         log.clone(),
@@ -155,7 +159,7 @@ fn look_after_others(handler: &GroupHandler, log: &Arc<ReplicaLog>, links: &Link
     ));
     spawner.spawn(heartbeat::send(raft.clone(), links.clone()));
     spawner.spawn(ticks::keep(raft.clone(), handler.heard.clone(), links.clone()));
-    spawner.spawn(vacancy::fill(
+    spawner.spawn(fast_failover::fill(
         raft.clone(),
         log.clone(),
         links.clone(),

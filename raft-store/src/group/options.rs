@@ -168,7 +168,7 @@ pub(crate) fn raft_config(name: String, timings: &RaftTimings) -> Result<openraf
         purge_batch_size: 1024,
         max_payload_entries: 1024,
         install_snapshot_timeout: timings.snapshot_install_ms_max,
-        // After a failure; twice as long after each further one. Streams have pauses of their own (`net::stream`). This one comes before
+        // After a failure; twice as long after each further one. Streams have pauses of their own (`transport::append_stream`). This one comes before
         // the first request of the next stream, and if another member is away, all writers wait for it.
         backoff: "10ms".to_owned(),
         // Followers sync while the leader does.

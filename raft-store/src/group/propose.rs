@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::linger::Linger;
 use super::options::{GroupLimits, RaftTimings};
-use super::progress::{Progress, Role};
+use super::status::{Progress, Role};
 use crate::error::{Leader, ProposeError, describe};
 use crate::log::writer::LogWriter;
 use crate::raft_types::{C, Commands, Raft};

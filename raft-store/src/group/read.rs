@@ -15,12 +15,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::options::{GroupLimits, RaftTimings};
-use super::progress::{Progress, Role};
 use super::propose::leader;
-use crate::data::view::Replica;
+use super::status::{Progress, Role};
 use crate::error::{ReadError, describe};
-use crate::net::followers::{Followers, is_majority};
 use crate::raft_types::{C, Raft};
+use crate::state::view::Replica;
+use crate::transport::read_index_acks::{ReadIndexAcks, is_majority};
 
 const RETRY_AFTER_MS: u64 = 20;
 /// The most reads that share one snapshot of the rows.
@@ -106,22 +106,22 @@ async fn run<M: StateMachine>(reader: Arc<Reader<M>>, mut queued: mpsc::Receiver
 /// Whether this replica leads: asked of the others, not of itself.
 pub(crate) struct Leadership {
     raft: Raft,
-    followers: Arc<Followers>,
+    read_index_acks: Arc<ReadIndexAcks>,
     progress: watch::Receiver<Progress>,
     /// As long as openraft itself would wait: whoever reads next waits behind this.
     patience: Duration,
 }
 
 impl Leadership {
-    /// `followers` is where the replica's links note who answers.
+    /// `read_index_acks` is where the replica's links note who answers.
     pub fn new(
         raft: Raft,
-        followers: Arc<Followers>,
+        read_index_acks: Arc<ReadIndexAcks>,
         progress: watch::Receiver<Progress>,
         timings: &RaftTimings,
     ) -> Arc<Self> {
         let patience = Duration::from_millis(timings.election_ms_max);
-        Arc::new(Self { raft, followers, progress, patience })
+        Arc::new(Self { raft, read_index_acks, progress, patience })
     }
 
     /// Returns when a majority has followed this leader after the call; with the index of the last entry that may have
@@ -130,8 +130,8 @@ impl Leadership {
         if mutants::is(Bug::LateAnswerConfirms) {
             return self.confirm_hastily().await;
         }
-        let begun = self.followers.number();
-        // Sends heartbeats. That it returns proves too little: see `net::followers`.
+        let begun = self.read_index_acks.number();
+        // Sends heartbeats. That it returns proves too little: see `transport::read_index_acks`.
         let (read, _) = self.raft.get_read_log_id(ReadPolicy::ReadIndex).await.map_err(read_error)?;
         let followed = self.followed(read.log_id().leader_id.term, begun);
         let followed = tokio::time::timeout(self.patience, followed).await;
@@ -141,7 +141,7 @@ impl Leadership {
     /// The same under [`Bug::LateAnswerConfirms`], for which the links count whatever comes. openraft is not asked: it sees through most
     /// late answers. What earlier leaders committed is known first, as ever: to forget that is another mistake.
     async fn confirm_hastily(&self) -> Result<u64, ReadError> {
-        let (begun, term) = (self.followers.number(), self.progress.borrow().term);
+        let (begun, term) = (self.read_index_acks.number(), self.progress.borrow().term);
         self.raft.trigger().heartbeat().await.map_err(|_| ReadError::Stopped)?;
         self.followed(term, begun).await?;
         let mut committed = self.raft.watch_commit_progress();
@@ -152,7 +152,7 @@ impl Leadership {
 
     /// Returns when a majority has followed in `term` after `begun` was drawn.
     async fn followed(&self, term: u64, begun: u64) -> Result<(), ReadError> {
-        let (mut answers, mut server) = (self.followers.watch(), self.raft.server_metrics());
+        let (mut answers, mut server) = (self.read_index_acks.watch(), self.raft.server_metrics());
         let mut progress = self.progress.clone();
         let deposed = progress.wait_for(|now| now.role != Role::Leader || now.term > term);
         let mut deposed = std::pin::pin!(deposed);

@@ -8,13 +8,13 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until};
 
 use super::heartbeat::next;
-use crate::net::handler::Heard;
-use crate::net::link::Links;
 use crate::raft_types::Raft;
+use crate::transport::handler::Heard;
+use crate::transport::peer_client::PeerClients;
 
 /// Stops the timer while this replica leads, and while it has heard its leader within `election_ms_min`: it would not stand for election
 /// sooner, nor soon after. Runs until the replica stops.
-pub(crate) async fn keep(raft: Raft, heard: Heard, links: Links) {
+pub(crate) async fn keep(raft: Raft, heard: Heard, links: PeerClients) {
     let [patience, calm] =
         [links.timings.election_ms_min, links.timings.calm_ms()].map(Duration::from_millis);
     let mut server = raft.server_metrics();

@@ -3,7 +3,7 @@
 //! | key | bytes | value | mutability |
 //! |---|---|---|---|
 //! | [`LogKey::Format`] | `00` | the layout's version | written once |
-//! | [`LogKey::Round`] | `01` | the number of the last batch | overwritten by every batch |
+//! | [`LogKey::BatchSequence`] | `01` | the number of the last batch | overwritten by every batch |
 //! | [`LogKey::State`] | `02 gid incarnation member` | vote, committed, purged, last | overwritten by the replica's batches |
 //! | [`LogKey::Destroyed`] | `03 gid incarnation member` | empty | written once, in the batch that removes the replica; kept for ever |
 //! | [`LogKey::Entry`] | `10 gid incarnation member index` | a log entry | written once, truncated or purged |
@@ -21,7 +21,7 @@ pub(crate) enum LogKey {
     /// The layout's version.
     Format,
     /// The number of the last batch.
-    Round,
+    BatchSequence,
     /// What a replica has promised, and the bounds of its log.
     State(ReplicaId),
     /// A replica was here and was removed: it never comes back, whoever asks for it.
@@ -44,7 +44,7 @@ impl LogKey {
     pub fn encode(self) -> Vec<u8> {
         match self {
             Self::Format => vec![FORMAT],
-            Self::Round => vec![ROUND],
+            Self::BatchSequence => vec![ROUND],
             Self::State(replica) => replica_key(STATE, replica),
             Self::Destroyed(replica) => replica_key(DESTROYED, replica),
             Self::Entry(replica, index) => {
@@ -69,7 +69,7 @@ impl LogKey {
             |n: &[u64]| ReplicaId { gid: n[0].into(), incarnation: n[1].into(), member: n[2].into() };
         match (*kind, numbers.as_slice()) {
             (FORMAT, []) => Some(Self::Format),
-            (ROUND, []) => Some(Self::Round),
+            (ROUND, []) => Some(Self::BatchSequence),
             (STATE, n @ [_, _, _]) => Some(Self::State(replica(n))),
             (DESTROYED, n @ [_, _, _]) => Some(Self::Destroyed(replica(n))),
             (ENTRY, n @ [_, _, _, index]) => Some(Self::Entry(replica(n), *index)),
@@ -116,7 +116,7 @@ mod tests {
     fn keys_round_trip_and_sort() {
         let keys = [
             LogKey::Format,
-            LogKey::Round,
+            LogKey::BatchSequence,
             LogKey::State(REPLICA),
             LogKey::Destroyed(REPLICA),
             LogKey::Entry(REPLICA, 0),

@@ -16,7 +16,7 @@ pub(crate) struct Format {
 
 /// The number of the last batch.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Round {
+pub(crate) struct BatchSequence {
     #[prost(uint64, tag = "1")]
     pub number: u64,
 }
@@ -89,14 +89,14 @@ mod tests {
 
     #[test]
     fn a_flipped_bit_or_another_key_is_noticed() {
-        let round = Round { number: 77 };
+        let round = BatchSequence { number: 77 };
         let sealed = seal(b"key", &round);
-        assert_eq!(unseal::<Round>(b"key", &sealed).expect("intact"), round);
-        assert!(unseal::<Round>(b"kez", &sealed).is_err());
+        assert_eq!(unseal::<BatchSequence>(b"key", &sealed).expect("intact"), round);
+        assert!(unseal::<BatchSequence>(b"kez", &sealed).is_err());
         for bit in 0..sealed.len() * 8 {
             let mut bad = sealed.to_vec();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(unseal::<Round>(b"key", &bad.into()).is_err(), "bit {bit}");
+            assert!(unseal::<BatchSequence>(b"key", &bad.into()).is_err(), "bit {bit}");
         }
     }
 }

@@ -19,9 +19,9 @@ use flotilla_types::mutants::{self, Bug};
 use parking_lot::Mutex;
 
 use super::engine::LogEngine;
+use super::entry_cache::EntryCache;
 use super::keys::LogKey;
 use super::record::{ReplicaState, seal, unseal};
-use super::tail::Tail;
 use super::writer::{Done, LogOp, LogWriter};
 use crate::convert;
 use crate::error::StoreError;
@@ -54,7 +54,7 @@ struct State {
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    tail: Tail,
+    tail: EntryCache,
     /// Where the log starts if not right after `purged`. Raft leaves no such hole; openraft's storage suite does.
     first: u64,
     /// The last operation queued.

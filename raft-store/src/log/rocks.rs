@@ -12,9 +12,9 @@ use rocksdb::{
 
 use super::engine::{LogEngine, Visit};
 use super::keys::LogKey;
-use super::tables::{Tables, TablesPlace, is_table};
+use super::sideload::{SideloadDir, SideloadedSsts, is_table};
 use super::wal;
-use crate::rocks::{common_options, open_patiently, rocks_batch, rocks_io};
+use crate::rocks::{common_options, open_with_retry, rocks_batch, rocks_io};
 
 /// Small write buffers: only a rotated WAL is recycled, and overwriting a file syncs twice as fast as growing one.
 const WRITE_BUFFER_BYTES: usize = 16 * 1024 * 1024;
@@ -35,19 +35,19 @@ const LEVEL_BYTES: u64 = 8 * 1024 * 1024 * 1024;
 /// A log database.
 pub(crate) struct RocksLog {
     /// Closed first, while the database's lock keeps others out.
-    tables: Tables,
+    tables: SideloadedSsts,
     db: DB,
     fsync: bool,
 }
 
 impl RocksLog {
     /// Opens or creates it. Without `fsync` a power cut loses acknowledged writes.
-    pub fn open(dir: &Path, fsync: bool, place: &TablesPlace) -> io::Result<Self> {
+    pub fn open(dir: &Path, fsync: bool, place: &SideloadDir) -> io::Result<Self> {
         // Without syncs, pages may reach the disk in any order.
         if fsync {
             wal::check(dir)?;
         }
-        let db = open_patiently(|| DB::open(&options(write_buffer_bytes()), dir)).map_err(rocks_io)?;
+        let db = open_with_retry(|| DB::open(&options(write_buffer_bytes()), dir)).map_err(rocks_io)?;
         let has_entry = |table: &[u8]| match LogKey::decode(table) {
             Some(LogKey::Table(replica, index, _)) => {
                 let entry = db.get(LogKey::Entry(replica, index).encode()).map_err(rocks_io)?;
@@ -55,7 +55,7 @@ impl RocksLog {
             }
             _ => Ok(false),
         };
-        let tables = Tables::open(dir, fsync, place, has_entry)?;
+        let tables = SideloadedSsts::open(dir, fsync, place, has_entry)?;
         Ok(Self { tables, db, fsync })
     }
 }

@@ -12,9 +12,9 @@ use openraft::{LogState, RaftLogReader};
 
 use super::replica::{READ_BYTES, ReplicaLog, next};
 use super::writer::Done;
-use crate::data::erased::ErasedReplica;
 use crate::invariants;
 use crate::raft_types::{C, Entry, LogId, Vote};
+use crate::state::erased::ErasedReplica;
 
 /// A replica's log, as openraft writes and reads it. Cheap to clone.
 #[derive(Clone)]

@@ -1,4 +1,4 @@
-//! How rot in RocksDB's WAL is told from a torn end where the mark lags (see [`super::mark`]).
+//! How rot in RocksDB's WAL is told from a torn end where the mark lags (see [`super::sync_marker`]).
 //!
 //! The writer syncs each record before it begins the next one, so a power cut spoils nothing but the last. Where a record begins
 //! behind a bad place of the same file, that place was once on disk.

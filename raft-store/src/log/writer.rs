@@ -25,8 +25,8 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use super::engine::LogEngine;
 use super::keys::LogKey;
-use super::mark::Mark;
-use super::record::{Round, seal};
+use super::record::{BatchSequence, seal};
+use super::sync_marker::SyncMarker;
 use crate::disk::Disk;
 use crate::raft_types::C;
 
@@ -114,7 +114,7 @@ struct Queue {
 /// What one round needs.
 struct Rounds {
     engine: Arc<dyn LogEngine>,
-    mark: Option<Mark>,
+    mark: Option<SyncMarker>,
     number: u64,
     poison: Option<(io::ErrorKind, String)>,
     /// Written, and not yet acknowledged.
@@ -127,7 +127,7 @@ impl LogWriter {
     /// Starts after round `number`.
     pub fn start(
         engine: Arc<dyn LogEngine>,
-        mark: Option<Mark>,
+        mark: Option<SyncMarker>,
         number: u64,
         writer: Writer,
         disk: &Arc<dyn Disk>,
@@ -351,8 +351,8 @@ impl Rounds {
     fn sync(&mut self, rows: Vec<WriteOp>) -> io::Result<()> {
         let round = self.number + 1;
         let mut batch = WriteBatch { ops: rows };
-        let key = LogKey::Round.encode();
-        let value = seal(&key, &Round { number: round });
+        let key = LogKey::BatchSequence.encode();
+        let value = seal(&key, &BatchSequence { number: round });
         batch.put(key, value);
         self.engine.write(batch)?;
         self.number = round;

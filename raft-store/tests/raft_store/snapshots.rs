@@ -287,7 +287,7 @@ fn rows_on_disk(node_dir: &Path, prefix: &str) -> usize {
 async fn a_sweep_is_not_more_durable_than_what_made_the_garbage() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let node = single(dir.path(), &GroupLimits::default()).await;
-    // Too few flushes for a merge: these rows go by the delete. Dropped tables are tested in `data/discard.rs`.
+    // Too few flushes for a merge: these rows go by the delete. Dropped tables are tested in `state/delete_files_in_range.rs`.
     for round in 0..6 {
         let rows = (0..3000).map(|n| command(PUT, &format!("dead/{round}-{n}"), vec![b'x'; 100])).collect();
         node.group.propose_many(rows).await.expect("rows");

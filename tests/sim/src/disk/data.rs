@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
-use flotilla_raft_store::DataEngine;
+use flotilla_raft_store::{DataEngine, EngineHints};
 use flotilla_types::engine::Rows;
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch};
 use parking_lot::Mutex;
@@ -87,6 +87,8 @@ impl DataEngine for DataDatabase {
         self.base.lock().bytes()
     }
 }
+
+impl EngineHints for DataDatabase {}
 
 struct DataReader(View);
 

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use flotilla_raft_store::{
-    DataEngine, DirEntry, Disk, File, Files, Lock, LogEngine, OpenMode, RocksDisk, RocksOptions, SystemFiles,
-    Visit,
+    DataEngine, DirEntry, Disk, EngineHints, File, Files, Lock, LogEngine, OpenMode, RocksDisk, RocksOptions,
+    SystemFiles, Visit,
 };
 use flotilla_types::engine::Row;
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch};
@@ -180,28 +180,30 @@ impl DataEngine for Database<dyn DataEngine> {
         self.engine.checkpoint(&self.way.life.at(dir))
     }
 
-    fn latest(&self) -> Box<dyn Reader + '_> {
-        self.engine.latest()
+    fn build_sst(&self, rows: &[Row]) -> Result<Bytes, EngineError> {
+        self.engine.build_sst(rows)
     }
 
-    fn prepare_snapshot(&self) {
-        self.engine.prepare_snapshot();
-    }
-
-    fn table(&self, rows: &[Row]) -> Result<Bytes, EngineError> {
-        self.engine.table(rows)
-    }
-
-    fn take_table(&self, table: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
+    fn ingest_sst(&self, table: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
         self.may_flush("take over a table")?;
         self.written.fetch_add(table.len() as u64, Ordering::Relaxed);
-        self.engine.take_table(table, prefix.clone(), log_key)?;
+        self.engine.ingest_sst(table, prefix.clone(), log_key)?;
         // At once: what a crash leaves must not depend on a thread.
         self.engine.latest().get(&prefix).map(drop)
     }
 
     fn bytes(&self) -> u64 {
         self.bytes_written()
+    }
+}
+
+impl EngineHints for Database<dyn DataEngine> {
+    fn latest(&self) -> Box<dyn Reader + '_> {
+        self.engine.latest()
+    }
+
+    fn prepare_snapshot(&self) {
+        self.engine.prepare_snapshot();
     }
 }
 

@@ -1,0 +1,143 @@
+//! The interface of a replica's data database.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use flotilla_types::engine::{Row, Rows};
+use flotilla_types::{Engine, EngineError, Reader, WriteBatch};
+use prost::Message;
+
+/// A replica's data database.
+///
+/// It has no write-ahead log. A crash may lose writes made since the last [`DataEngine::flush`] or
+/// [`DataEngine::checkpoint`], but only a suffix of them: what remains is the state after some earlier write.
+pub trait DataEngine: EngineHints {
+    /// Makes everything written so far durable.
+    fn flush(&self) -> Result<(), EngineError>;
+
+    /// Creates a durable copy of the current contents in `dir`, which must not exist.
+    fn checkpoint(&self, dir: &Path) -> Result<(), EngineError>;
+
+    /// Encodes pairs, in ascending key order, as an SST that any replica can
+    /// [ingest](DataEngine::ingest_sst).
+    fn build_sst(&self, rows: &[Row]) -> Result<Bytes, EngineError> {
+        let rows = rows.iter().map(|(key, value)| PlainRow { key: key.clone(), value: value.clone() });
+        Ok(PlainTable { rows: rows.collect() }.encode_to_vec().into())
+    }
+
+    /// Adds the pairs of an SST. All keys start with `prefix`, and none was ever written to this database.
+    ///
+    /// The log may hold the same file under `log_key`. After a crash the pairs may be present although
+    /// earlier writes are lost. The first read of a key under `prefix` may block on the disk.
+    fn ingest_sst(&self, sst: &Bytes, _prefix: Bytes, _log_key: &[u8]) -> Result<(), EngineError> {
+        let sst = PlainTable::decode(sst.clone());
+        let sst = sst.map_err(|error| EngineError::new("read a table from the log", error))?;
+        let mut batch = WriteBatch::default();
+        sst.rows.into_iter().for_each(|row| batch.put(row.key, row.value));
+        self.write(batch)
+    }
+
+    /// Returns the approximate size on disk. May block on the disk.
+    fn bytes(&self) -> u64;
+}
+
+/// Performance hooks of a [`DataEngine`]. Every default is correct, so `impl EngineHints for E {}` will do.
+pub trait EngineHints: Engine {
+    /// Returns a reader of the latest writes, without the cost of a snapshot. The caller must be the writer,
+    /// or keep the writer out while it reads.
+    fn latest(&self) -> Box<dyn Reader + '_> {
+        self.snapshot()
+    }
+
+    /// Returns a snapshot for a large scan, whose reads do not fill the block cache.
+    fn snapshot_no_fill_cache(&self) -> Box<dyn Reader + '_> {
+        self.snapshot()
+    }
+
+    /// Does the slow part of taking a snapshot, so that the caller can do it before it takes a lock.
+    fn prepare_snapshot(&self) {}
+
+    /// Whether taking a snapshot would be fast now. Writes may have arrived since it was prepared.
+    fn is_snapshot_prepared(&self) -> bool {
+        true
+    }
+
+    /// Waits out whatever would stall the write of `batch`, so that the caller can do it before it takes a
+    /// lock. Stops waiting for background work once `is_closed` returns true.
+    fn prepare_write(&self, _batch: &WriteBatch, _is_closed: &dyn Fn() -> bool) {}
+
+    /// Passes on [`flotilla_types::Hints::is_bulk_loading`].
+    fn set_bulk_loading(&self, _loading: bool) {}
+
+    /// Drops the files that lie wholly within `ranges`, which earlier writes have made garbage. Readers of an
+    /// earlier state still see the data, also after a crash. The caller must still delete the ranges, even
+    /// after an error.
+    fn delete_files_in_ranges(&self, _ranges: &[(Bytes, Bytes)]) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    /// Compacts fully deleted `ranges` in the background if that frees enough space, and then calls `freed`.
+    fn compact_deleted(&self, _ranges: Vec<(Bytes, Bytes)>, _freed: Box<dyn Fn() + Send>) {}
+}
+
+/// A table of an engine that has no form of its own for it.
+#[derive(Clone, PartialEq, prost::Message)]
+struct PlainTable {
+    #[prost(message, repeated, tag = "1")]
+    rows: Vec<PlainRow>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct PlainRow {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    value: Bytes,
+}
+
+/// Stands where the database of a closed replica was.
+pub(crate) struct Closed;
+
+pub(crate) fn closed() -> EngineError {
+    EngineError::new("use a replica", "it is closed")
+}
+
+impl Reader for Closed {
+    fn get(&self, _: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        Err(closed())
+    }
+
+    fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> Rows<'a> {
+        Box::new(std::iter::once(Err(closed())))
+    }
+}
+
+impl Engine for Closed {
+    fn snapshot(&self) -> Box<dyn Reader + '_> {
+        Box::new(Self)
+    }
+
+    fn write(&self, _: WriteBatch) -> Result<(), EngineError> {
+        Err(closed())
+    }
+}
+
+impl EngineHints for Closed {}
+
+impl DataEngine for Closed {
+    fn flush(&self) -> Result<(), EngineError> {
+        Err(closed())
+    }
+
+    fn checkpoint(&self, _: &Path) -> Result<(), EngineError> {
+        Err(closed())
+    }
+
+    fn build_sst(&self, _: &[Row]) -> Result<Bytes, EngineError> {
+        Err(closed())
+    }
+
+    fn bytes(&self) -> u64 {
+        0
+    }
+}

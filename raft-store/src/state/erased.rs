@@ -1,0 +1,86 @@
+//! A replica without the type of its state machine.
+//!
+//! openraft and the tasks around it see only [`ErasedReplica`]. They are therefore compiled once, in this
+//! crate, instead of once per state machine in every crate that opens a group. The cost is one virtual call
+//! per apply batch.
+
+use std::io;
+use std::sync::Arc;
+
+use flotilla_types::{EngineError, StateMachine};
+use tokio_util::sync::CancellationToken;
+
+use super::apply::ApplyBatch;
+use super::dir::{Db, ReplicaDir};
+use super::snapshot::{SnapshotHandle, StoredSnapshot};
+use super::view::{Applied, Replica};
+use crate::ids::ReplicaId;
+use crate::raft_types::SnapshotMeta;
+
+/// The operations of a [`Replica`] that do not mention its state machine's types.
+pub(crate) trait ErasedReplica: Send + Sync {
+    fn id(&self) -> ReplicaId;
+
+    fn dir(&self) -> &ReplicaDir;
+
+    /// The live data database.
+    fn db(&self) -> Arc<Db>;
+
+    fn applied(&self) -> Applied;
+
+    /// The index after the last applied entry.
+    fn applied_next(&self) -> u64;
+
+    /// The newest snapshot on disk.
+    fn latest_snapshot(&self) -> Option<SnapshotHandle>;
+
+    fn apply(&self, batch: ApplyBatch) -> Result<(), EngineError>;
+
+    fn build_snapshot(&self) -> io::Result<SnapshotHandle>;
+
+    fn verify_snapshot(&self, data: &StoredSnapshot, stop: &CancellationToken) -> Result<(), EngineError>;
+
+    fn install_snapshot(&self, meta: &SnapshotMeta, data: &StoredSnapshot) -> io::Result<()>;
+}
+
+impl<M: StateMachine> ErasedReplica for Replica<M> {
+    fn id(&self) -> ReplicaId {
+        self.id
+    }
+
+    fn dir(&self) -> &ReplicaDir {
+        &self.dir
+    }
+
+    fn db(&self) -> Arc<Db> {
+        self.view.read().db.clone()
+    }
+
+    fn applied(&self) -> Applied {
+        self.view.read().applied.clone()
+    }
+
+    fn applied_next(&self) -> u64 {
+        *self.applied_next.borrow()
+    }
+
+    fn latest_snapshot(&self) -> Option<SnapshotHandle> {
+        self.snapshot.lock().clone()
+    }
+
+    fn apply(&self, batch: ApplyBatch) -> Result<(), EngineError> {
+        Replica::apply(self, batch)
+    }
+
+    fn build_snapshot(&self) -> io::Result<SnapshotHandle> {
+        Replica::build_snapshot(self)
+    }
+
+    fn verify_snapshot(&self, data: &StoredSnapshot, stop: &CancellationToken) -> Result<(), EngineError> {
+        Replica::verify_snapshot(self, data, stop)
+    }
+
+    fn install_snapshot(&self, meta: &SnapshotMeta, data: &StoredSnapshot) -> io::Result<()> {
+        Replica::install_snapshot(self, meta, data)
+    }
+}

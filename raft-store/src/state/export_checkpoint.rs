@@ -1,0 +1,79 @@
+//! A checkpoint of a replica that stays readable for as long as a dump needs it.
+//!
+//! Unlike an engine snapshot, a checkpoint takes nothing from the live database while it is read, and it
+//! survives the installation of a Raft snapshot, which replaces that database. It costs one flush and some
+//! hard links. Its directory is a temporary one, so the next start deletes what a crash leaves.
+
+use std::sync::Arc;
+
+use flotilla_types::{EngineError, Reader, StateMachine};
+
+use super::dir::Db;
+use super::view::{Applied, MachineRows, Replica};
+use crate::blocking::blocking;
+use crate::error::StoreError;
+use crate::group::Group;
+use crate::ids::ReplicaId;
+
+/// One moment of one replica. Its files go with it.
+pub struct Pin<M: StateMachine> {
+    replica: ReplicaId,
+    machine: Arc<M>,
+    db: Db,
+    applied: Applied,
+}
+
+impl<M: StateMachine> std::fmt::Debug for Pin<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Pin").field("replica", &self.replica).field("index", &self.index()).finish()
+    }
+}
+
+impl<M: StateMachine> Pin<M> {
+    /// Of which replica.
+    pub fn replica(&self) -> ReplicaId {
+        self.replica
+    }
+
+    /// The machine of that moment.
+    pub fn machine(&self) -> &M {
+        &self.machine
+    }
+
+    /// The index of the last entry applied at that moment; 0: none.
+    pub fn index(&self) -> u64 {
+        self.applied.last.as_ref().map_or(0, |id| id.index)
+    }
+
+    /// Calls `read` with the machine and its rows.
+    pub fn read<T>(&self, read: impl FnOnce(&M, &dyn Reader) -> T) -> T {
+        let rows = MachineRows(self.db.engine.snapshot());
+        read(&self.machine, &rows)
+    }
+}
+
+impl<M: StateMachine> Group<M> {
+    /// Pins some moment between the call and its return, while applies go on.
+    pub fn pin(&self) -> Result<Pin<M>, StoreError> {
+        let replica = &self.inner.replica;
+        blocking(|| replica.pin())
+            .map_err(|error| StoreError::engine(format!("pin of {}", replica.id), error))
+    }
+}
+
+impl<M: StateMachine> Replica<M> {
+    fn pin(&self) -> Result<Pin<M>, EngineError> {
+        let live = self.view.read().db.clone();
+        let path = self.dir.temporary();
+        let guard = self.dir.guard(path.clone());
+        guard.doom();
+        live.engine.checkpoint(&path)?;
+        let engine = self.dir.disk().open_data_read_only(&path)?;
+        // The checkpoint itself knows which moment it is of.
+        let (applied, machine) = {
+            let rows = MachineRows(engine.snapshot());
+            (Applied::read(&*rows.0)?, M::open(&self.options, &rows)?)
+        };
+        Ok(Pin { replica: self.id, machine: Arc::new(machine), db: Db { engine, guard }, applied })
+    }
+}

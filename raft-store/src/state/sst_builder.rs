@@ -1,0 +1,33 @@
+//! Builds the SST of a sideloaded command. The leader builds it once, and every replica
+//! [ingests](super::ingest_queue) it unchanged.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::AsRawFd;
+
+use bytes::Bytes;
+use flotilla_types::EngineError;
+use flotilla_types::engine::Row;
+use rocksdb::SstFileWriter;
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use super::tuning;
+use crate::rocks::rocks_engine;
+
+/// Makes a table of rows by ascending key.
+pub(crate) fn build(rows: &[Row]) -> Result<Bytes, EngineError> {
+    // RocksDB writes tables to files only, and syncs them. This one is in memory.
+    let failed = |error: io::Error| EngineError::new("make a table in memory", error);
+    let mut file = File::from(
+        memfd_create("flotilla-table", MemfdFlags::CLOEXEC).map_err(|error| failed(error.into()))?,
+    );
+    let made = rocks_engine("make a table");
+    let options = tuning::bulk_options();
+    let mut writer = SstFileWriter::create(&options);
+    writer.open(format!("/proc/self/fd/{}", file.as_raw_fd())).map_err(&made)?;
+    rows.iter().try_for_each(|(key, value)| writer.put(key, value)).map_err(&made)?;
+    writer.finish().map_err(&made)?;
+    let mut table = Vec::with_capacity(usize::try_from(writer.file_size()).unwrap_or_default());
+    file.read_to_end(&mut table).map_err(failed)?;
+    Ok(table.into())
+}

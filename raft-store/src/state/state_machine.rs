@@ -1,0 +1,86 @@
+//! Adapts a replica's applied state to openraft's `RaftStateMachine`.
+
+use std::io;
+use std::sync::Arc;
+
+use futures::{Stream, StreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{RaftSnapshotBuilder, Snapshot};
+
+use super::apply::ApplyBatch;
+use super::erased::ErasedReplica;
+use super::snapshot::SnapshotHandle;
+use crate::blocking::blocking;
+use crate::error::engine_io;
+use crate::log::replica::ReplicaLog;
+use crate::raft_types::{C, LogId, SnapshotMeta, StoredMembership};
+
+type RaftSnapshot = openraft::alias::SnapshotOf<C, SnapshotHandle>;
+
+/// A replica's applied state, as openraft drives it.
+pub(crate) struct RaftStateMachineImpl {
+    pub replica: Arc<dyn ErasedReplica>,
+    pub log: Arc<ReplicaLog>,
+}
+
+impl RaftStateMachine<C> for RaftStateMachineImpl {
+    type SnapshotData = SnapshotHandle;
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+        let applied = self.replica.applied();
+        Ok((applied.last, applied.membership))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    where
+        S: Stream<Item = Result<EntryResponder<C>, io::Error>> + Unpin + Send,
+    {
+        loop {
+            let mut batch = ApplyBatch::default();
+            while !batch.is_full()
+                && let Some(item) = entries.next().await
+            {
+                batch.push(item?);
+            }
+            if batch.entries.is_empty() {
+                return Ok(());
+            }
+            // The others may have committed it already. Until the log has the table's file, the rows would have to write one of their own.
+            if let Some(index) = batch.table_index() {
+                self.log.written(index).await?;
+            }
+            let replica = &self.replica;
+            let applied = match batch.is_small() {
+                true => replica.apply(batch),
+                false => blocking(|| replica.apply(batch)),
+            };
+            applied.map_err(engine_io)?;
+        }
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder {
+        Builder(self.replica.clone())
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotHandle) -> Result<(), io::Error> {
+        blocking(|| self.replica.install_snapshot(meta, &data))
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
+        let current = self.replica.latest_snapshot();
+        Ok(current.map(|snapshot| Snapshot { meta: snapshot.meta.clone(), snapshot }))
+    }
+}
+
+/// Builds one snapshot, in a task of its own.
+pub(crate) struct Builder(Arc<dyn ErasedReplica>);
+
+impl RaftSnapshotBuilder<C> for Builder {
+    type SnapshotData = SnapshotHandle;
+
+    async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {
+        let snapshot = blocking(|| self.0.build_snapshot())?;
+        Ok(Snapshot { meta: snapshot.meta.clone(), snapshot })
+    }
+}

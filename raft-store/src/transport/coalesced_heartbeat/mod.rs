@@ -1,0 +1,14 @@
+//! Coalesced heartbeats: one stream per pair of nodes carries the heartbeats of all their groups.
+//!
+//! All leaders on a node send their heartbeats at the same instant, in one message per peer node. A message
+//! per group would wake both nodes once per group.
+//!
+//! ```text
+//!   group --> HeartbeatSender (a task per peer node) ==Heartbeats======> HeartbeatReceiver --> replica
+//!         <--                                        <=HeartbeatReplies=                   <--
+//! ```
+//!
+//! Each heartbeat has a number that its reply repeats, so a slow replica delays no other.
+
+pub(crate) mod receiver;
+pub(crate) mod sender;
