@@ -1,4 +1,5 @@
-//! The `flotilla` command: starts clusters and nodes, reads and writes data, administers, tells how things are.
+//! The `flotilla` command: starts clusters and nodes, reads and writes data, administers, tells how things
+//! are.
 //!
 //! ```text
 //!   args ----> one file per command ----> exit code 0 done, 1 no, 2 misuse, 3 nobody answered
@@ -11,8 +12,9 @@
 //! * A cluster on this machine is a directory (`cluster_dir`) of node processes (`process`).
 //! * Absent on purpose: any rule of the cluster. What a server must refuse, the server refuses.
 //!
-//! This crate is a library so that `flotilla-lab` (`tests/lab`) can share its flags, output and exit codes, and
-//! so that the fuzz targets can reach its parsers. Only what those two need is public; it is not a stable API.
+//! This crate is a library so that `flotilla-lab` (`tests/lab`) can share its flags, output and exit codes,
+//! and so that the fuzz targets can reach its parsers. Only what those two need is public; it is not a stable
+//! API.
 
 mod args;
 mod check;

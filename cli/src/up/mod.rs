@@ -6,7 +6,8 @@
 //!                                                   without --detach: watch, until Ctrl-C  <---'
 //! ```
 //!
-//! Every step looks at what is there and does what is missing, so an interrupted `up` is finished by the next one.
+//! Every step looks at what is there and does what is missing, so an interrupted `up` is finished by the next
+//! one.
 
 mod create;
 mod log_tail;
@@ -27,7 +28,8 @@ use crate::stop;
 
 use member::Member;
 
-/// What `up` takes. What is left out is as recorded when the cluster was created, or the default for a new one.
+/// What `up` takes. What is left out is as recorded when the cluster was created, or the default for a new
+/// one.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Node i serves gRPC on the base port + i, HTTP on + 100 + i, all on 127.0.0.1. DIR/node-<i>/ holds pid, log and data. \

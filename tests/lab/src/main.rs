@@ -1,10 +1,10 @@
 //! `flotilla-lab`: benchmarks, chaos runs, history checks and reports.
 //!
 //! These commands are a binary of their own so that the shipped `flotilla` contains no test harness and needs
-//! neither the etcd and Redis clients nor protoc. This crate parses flags and prints results; the work is done
-//! by `flotilla-bench`, `flotilla-chaos` and `flotilla-checker`. Global flags and exit codes are those of
-//! `flotilla`. Nodes never run in this process: commands that start them use the binary that [`node_binary`]
-//! finds.
+//! neither the etcd and Redis clients nor protoc. This crate parses flags and prints results; the work is
+//! done by `flotilla-bench`, `flotilla-chaos` and `flotilla-checker`. Global flags and exit codes are those
+//! of `flotilla`. Nodes never run in this process: commands that start them use the binary that
+//! [`node_binary`] finds.
 
 mod bench;
 mod chaos;
@@ -18,7 +18,8 @@ use anyhow::Result;
 use clap::{Parser, Subcommand};
 use flotilla_cli::Common;
 
-// The allocator of `flotilla`. The load generator shares CPUs with the nodes, so its allocator affects results.
+// The allocator of `flotilla`. The load generator shares CPUs with the nodes, so its allocator affects
+// results.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

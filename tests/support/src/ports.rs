@@ -1,7 +1,7 @@
 //! Allocates loopback ports for servers that tests start.
 //!
-//! A port is handed out once per process and lies below the kernel's ephemeral range, so a server that is killed
-//! finds its port still free when it restarts.
+//! A port is handed out once per process and lies below the kernel's ephemeral range, so a server that is
+//! killed finds its port still free when it restarts.
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;

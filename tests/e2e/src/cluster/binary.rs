@@ -18,8 +18,8 @@ pub fn flotilla_lab() -> PathBuf {
 
 /// A binary of the same profile as the running test, which is in `target/<profile>/deps`.
 ///
-/// Cargo cannot make this crate depend on a binary. `cargo test --workspace` builds both because their packages
-/// have integration tests; `cargo test -p flotilla-e2e` uses whatever was built last.
+/// Cargo cannot make this crate depend on a binary. `cargo test --workspace` builds both because their
+/// packages have integration tests; `cargo test -p flotilla-e2e` uses whatever was built last.
 fn built(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a running test knows its own path");
     let profile = test.parent().and_then(Path::parent).expect("tests lie in target/<profile>/deps");
@@ -32,8 +32,8 @@ fn built(name: &str) -> PathBuf {
     path
 }
 
-/// A command that dies with this test, however the test dies. Call it from a thread that outlives the process: the
-/// kernel looks at the thread that spawned it.
+/// A command that dies with this test, however the test dies. Call it from a thread that outlives the
+/// process: the kernel looks at the thread that spawned it.
 pub fn bound_to_us(program: &Path) -> Command {
     // util-linux; without it an interrupted test leaves its nodes behind, nothing worse.
     let setpriv = Path::new("/usr/bin/setpriv");

@@ -1,9 +1,9 @@
 //! Limits how many tests run processes at the same time, weighted by the CPU they use.
 //!
-//! Most tests mostly wait, so several can share a small machine. A CPU-starved cluster, however, holds spurious
-//! elections and misses deadlines. Every test therefore holds a [`Permit`] while its processes run.
-//! [`Builder::start`](super::Builder::start) acquires one; a test that needs a greater weight than that, or that
-//! starts processes in another way, calls [`acquire`] first.
+//! Most tests mostly wait, so several can share a small machine. A CPU-starved cluster, however, holds
+//! spurious elections and misses deadlines. Every test therefore holds a [`Permit`] while its processes run.
+//! [`Builder::start`](super::Builder::start) acquires one; a test that needs a greater weight than that, or
+//! that starts processes in another way, calls [`acquire`] first.
 
 use std::cell::RefCell;
 use std::sync::{Arc, LazyLock, Weak};
@@ -46,9 +46,9 @@ thread_local! {
 
 /// Waits, in order of arrival, until `weight` fits beside the tests that are running.
 ///
-/// A test that already holds a permit gets the same one again, whatever the weight: tests that each waited for a
-/// second permit would deadlock. A test is identified by its thread, so call this from the body of the test, not
-/// from a spawned task.
+/// A test that already holds a permit gets the same one again, whatever the weight: tests that each waited
+/// for a second permit would deadlock. A test is identified by its thread, so call this from the body of the
+/// test, not from a spawned task.
 pub async fn acquire(weight: Weight) -> Permit {
     if let Some(held) = HELD.with_borrow(Weak::upgrade) {
         return held;

@@ -1,4 +1,5 @@
-//! Endpoints that are not Flotilla nodes, belong to another cluster or are down, and a controller that is down.
+//! Endpoints that are not Flotilla nodes, belong to another cluster or are down, and a controller that is
+//! down.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! `flotilla-lab chaos`, shortly: the harness works, the cluster holds, nothing stays. Most of it needs nothing of the machine; what needs
-//! root is in [`namespaces`].
+//! `flotilla-lab chaos`, shortly: the harness works, the cluster holds, nothing stays. Most of it needs
+//! nothing of the machine; what needs root is in [`namespaces`].
 
 mod leftovers;
 mod namespaces;
@@ -12,8 +12,9 @@ use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
 use tokio::sync::RwLock;
 
-/// Every start of `flotilla-lab chaos` removes what killed runs have left. The test that inspects such leftovers
-/// holds this lock for writing; all others hold it for reading. Acquire it before the limiter's permit.
+/// Every start of `flotilla-lab chaos` removes what killed runs have left. The test that inspects such
+/// leftovers holds this lock for writing; all others hold it for reading. Acquire it before the limiter's
+/// permit.
 static SWEEP: RwLock<()> = RwLock::const_new(());
 
 /// As small as a cluster gets.
@@ -62,7 +63,8 @@ async fn a_short_run_holds_and_leaves_nothing() {
     assert_eq!(left(dir.path()), Vec::<String>::new());
 }
 
-/// Scenario F22, from outside: whoever drives a migration is killed and paused, and the freeze does not outlive the job.
+/// Scenario F22, from outside: whoever drives a migration is killed and paused, and the freeze does not
+/// outlive the job.
 #[tokio::test(flavor = "multi_thread")]
 async fn migrations_all_the_time_and_the_last_one_is_whole() {
     let Some(store) = Seaweed::start("dumps") else { return };
