@@ -1,15 +1,13 @@
 //! The same against a real S3 server: SeaweedFS checks signatures, ETags, sizes and orders. Skipped, with a word, where it
 //! cannot be had.
 
-#![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
-
-mod common;
-
 use std::time::{Duration, Instant};
 
-use common::proxy::Fault;
-use common::seaweed::Seaweed;
-use common::{BUCKET, MIB, MODES, Mode, bytes, credentials, impatient, job, open, open_with, record, send};
+use crate::support::proxy::Fault;
+use crate::support::seaweed::Seaweed;
+use crate::support::{
+    BUCKET, MIB, MODES, Mode, bytes, credentials, impatient, job, open, open_with, record, send,
+};
 use flotilla_objstore::{Limits, Location, RequestOptions, Retries, Target, Uploader};
 use tokio_util::sync::CancellationToken;
 
@@ -28,7 +26,7 @@ async fn files_arrive_whole_whatever_is_in_the_way() {
     for mode in MODES {
         let dir = tempfile::tempdir().unwrap();
         let hits = std::sync::atomic::AtomicUsize::new(0);
-        let proxy = common::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
+        let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
         target.check_writable().await.unwrap();
         // Every third part meets something else; but no part so often that its retries are used up.
@@ -68,7 +66,7 @@ async fn the_store_is_killed_and_comes_back_in_mid_upload() {
     let Some(mut server) = Seaweed::start(BUCKET) else { return };
     let dir = tempfile::tempdir().unwrap();
     for mode in MODES {
-        let proxy = common::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
+        let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         // After a kill this store takes 13 to 25 s to take writes again; the retries must outlast that.
         let retries =
             Retries { most: 30, first: Duration::from_millis(300), longest: Duration::from_secs(3) };
@@ -112,7 +110,7 @@ async fn another_node_goes_on_where_the_first_one_died() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     for mode in MODES {
         let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let proxy = common::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
+        let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
         proxy.plan(|seen| if seen.part().is_some_and(|part| part > 6) { Fault::Hang } else { Fault::Pass });
         let content = bytes(62 * MIB);
@@ -147,7 +145,7 @@ async fn what_is_cancelled_leaves_nothing_at_the_store() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     for mode in MODES {
         let dir = tempfile::tempdir().unwrap();
-        let proxy = common::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
+        let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
         proxy.plan(|seen| if seen.part().is_some_and(|part| part > 2) { Fault::Hang } else { Fault::Pass });
         let uploader = Uploader::new(target.clone(), in_parts(4));
@@ -195,7 +193,7 @@ async fn bad_targets_are_told_apart() {
         let error = target.check_writable().await.expect_err(code);
         assert_eq!((error.code(), error.is_retryable()), (code, retryable), "{error}");
         let shown = format!("{error} {error:?} {target:?}");
-        let secret = ["hush", common::seaweed::SECRET_KEY, "X-Amz", "Signature="];
+        let secret = ["hush", crate::support::seaweed::SECRET_KEY, "X-Amz", "Signature="];
         assert!(secret.iter().all(|secret| !shown.contains(secret)), "{shown}");
     }
 }
@@ -228,7 +226,9 @@ async fn a_manifest_is_written_once() {
 async fn a_store_gives_out_urls_that_expire_and_only_to_whom_it_may() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     let dir = tempfile::tempdir().unwrap();
-    let url = common::migration_store(&server.endpoint(), Duration::from_secs(1), Some("open sesame")).await;
+    let url =
+        crate::support::migration_store(&server.endpoint(), Duration::from_secs(1), Some("open sesame"))
+            .await;
     let mut location = Location { url: url.clone(), ..Location::default() };
     let with = |token: &str, location: &Location| {
         let credentials =
@@ -253,7 +253,7 @@ async fn a_store_gives_out_urls_that_expire_and_only_to_whom_it_may() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_prefix_of_odd_signs_is_taken_as_it_is() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
-    let target = common::bucket(&server.endpoint(), "~bob/[a]*", impatient());
+    let target = crate::support::bucket(&server.endpoint(), "~bob/[a]*", impatient());
     target.put("m1-a1/x", "x".into(), false).await.unwrap();
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 1);
 }

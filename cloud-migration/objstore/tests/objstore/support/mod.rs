@@ -1,7 +1,4 @@
-//! What the tests of this room share.
-
-#![allow(dead_code, reason = "each test binary uses a part of it")]
-#![allow(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+//! Test fixtures: an in-memory S3 server, a fault-injecting proxy, and helpers that open targets.
 
 pub mod fake;
 pub mod proxy;

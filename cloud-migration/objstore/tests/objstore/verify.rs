@@ -1,16 +1,12 @@
 //! Whole dumps at a target: what verification finds, what comes back, and what gc takes away. Against the S3 in memory.
 
-#![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
-
-mod common;
-
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use common::fake::Fake;
-use common::proxy::Fault;
-use common::{MODES, Mode, open, record};
+use crate::support::fake::Fake;
+use crate::support::proxy::Fault;
+use crate::support::{MODES, Mode, open, record};
 use flotilla_dump::{
     Codec, DumpWriter, FORMAT, FileHeader, MANIFEST_NAME, Manifest, ManifestFile, Position, RowKind, RowRef,
     ShardFacts, Sums,
@@ -46,7 +42,7 @@ fn file_of(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile) {
     };
     let mut writer = DumpWriter::new(Vec::new(), key(shard), header).unwrap();
     for number in 0..3_000_u32 {
-        let (name, value) = (format!("shard {shard} key {number:06}"), common::bytes(60));
+        let (name, value) = (format!("shard {shard} key {number:06}"), crate::support::bytes(60));
         let row = RowRef {
             kind: RowKind::Data,
             key: name.as_bytes(),
@@ -126,7 +122,7 @@ impl VerifyEvents for Heard {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_whole_dump_is_whole_and_comes_back() {
     for mode in MODES {
-        let fake = common::fake::start().await;
+        let fake = crate::support::fake::start().await;
         let target = open(mode, &fake.endpoint).await;
         assert_eq!(target.verify(false, &Quiet).await.unwrap_err().code(), "object_missing", "{mode:?}");
         target.check_writable().await.unwrap();
@@ -155,7 +151,7 @@ async fn damage_is_found_and_the_file_is_named() {
     for (what, change, shallow) in
         [("flipped", flip, false), ("cut", cut, true), ("another file", swap, true)]
     {
-        let fake = common::fake::start().await;
+        let fake = crate::support::fake::start().await;
         let target = open(Mode::Bucket, &fake.endpoint).await;
         dump(&target).await;
         rot(&fake, &key(1), change);
@@ -174,7 +170,7 @@ async fn damage_is_found_and_the_file_is_named() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_is_missing_or_another_ones_copy_is_named() {
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     let manifest = dump(&target).await;
     fake.store.lock().objects.retain(|name, _| !name.ends_with(&key(2)));
@@ -193,7 +189,7 @@ async fn a_file_that_is_missing_or_another_ones_copy_is_named() {
 /// Files that are whole, and not the ones that the manifest names.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_whole_file_in_the_wrong_place_is_found() {
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     let manifest = dump(&target).await;
     // Another file of the same shard and length: only the digest tells. (A number in its header differs.)
@@ -223,7 +219,7 @@ async fn a_whole_file_in_the_wrong_place_is_found() {
 /// A copy made by other tools has other ETags, and is as good as its bytes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_with_other_etags_passes_the_deep_look() {
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     dump(&target).await;
     let copied =
@@ -237,7 +233,7 @@ async fn a_copy_with_other_etags_passes_the_deep_look() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manifest_that_is_newer_damaged_or_forged_is_refused() {
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     let manifest = dump(&target).await;
     let json = String::from_utf8(manifest.to_json()).unwrap();
@@ -263,8 +259,8 @@ async fn a_manifest_that_is_newer_damaged_or_forged_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_download_that_breaks_off_goes_on_where_it_was() {
     for mode in MODES {
-        let fake = common::fake::start().await;
-        let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+        let fake = crate::support::fake::start().await;
+        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
         let manifest = dump(&target).await;
         // Twice for each file: half of what was asked for, then a broken connection.
@@ -305,12 +301,14 @@ async fn a_download_that_breaks_off_goes_on_where_it_was() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_bucket_is_told_before_anything_is_written() {
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let location = flotilla_objstore::Location {
         url: "s3://mistyped/p".to_owned(),
         ..flotilla_objstore::Location::default()
     };
-    let target = Target::with(&location, &common::credentials(&fake.endpoint), common::impatient()).unwrap();
+    let target =
+        Target::with(&location, &crate::support::credentials(&fake.endpoint), crate::support::impatient())
+            .unwrap();
     let error = target.check_writable().await.unwrap_err();
     assert_eq!((error.code(), error.is_retryable()), ("target_no_bucket", false), "{error}");
     assert!(fake.store.lock().log.iter().all(|line| !line.starts_with("PUT")));
@@ -318,7 +316,7 @@ async fn a_missing_bucket_is_told_before_anything_is_written() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn orphans_are_found_and_nothing_else_is_taken() {
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     let small = |key: &'static str| {
         let target = target.clone();
@@ -353,7 +351,7 @@ async fn orphans_are_found_and_nothing_else_is_taken() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_that_may_be_the_dumps_are_spared() {
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     dump(&target).await;
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
@@ -375,7 +373,7 @@ async fn parts_that_may_be_the_dumps_are_spared() {
 /// A migration may be called off between its manifest and its last word.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manifest_goes_with_the_objects_it_names_and_another_ones_stays() {
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     dump(&target).await;
     target.put("m2-a1/g1/s00000-0000.kvd", "x".into(), false).await.unwrap();
@@ -389,7 +387,7 @@ async fn a_manifest_goes_with_the_objects_it_names_and_another_ones_stays() {
 /// A migration may be called off when its store has just sealed it: there is nothing to tidy up but what was left over.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_store_has_sealed_stays() {
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let target = open(Mode::Store, &fake.endpoint).await;
     target.create_upload("m1-a1/g1/left.kvd", 1).await.unwrap();
     dump(&target).await;
@@ -403,9 +401,9 @@ async fn what_a_store_has_sealed_stays() {
 async fn an_answer_that_is_too_long_is_not_kept() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let talker = axum::Router::new().fallback(|| async { " ".repeat(9 * common::MIB) });
+    let talker = axum::Router::new().fallback(|| async { " ".repeat(9 * crate::support::MIB) });
     tokio::spawn(async move { axum::serve(listener, talker).await.unwrap() });
-    let target = common::bucket(&endpoint, "p", common::impatient());
+    let target = crate::support::bucket(&endpoint, "p", crate::support::impatient());
     let error = target.objects("").await.unwrap_err();
     assert!(error.to_string().contains("longer than"), "{error}");
 }
@@ -414,11 +412,11 @@ async fn an_answer_that_is_too_long_is_not_kept() {
 #[tokio::test]
 async fn futures_are_send() {
     fn is_send<T: Send>(_: T) {}
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     let uploader = Uploader::new(target.clone(), Limits::default());
     let (bytes, listed) = file(0);
-    let job = common::job(tempfile::tempdir().unwrap().path(), "x", &bytes);
+    let job = crate::support::job(tempfile::tempdir().unwrap().path(), "x", &bytes);
     let (active, orphans, cancel) =
         (BTreeSet::new(), flotilla_objstore::Orphans::default(), CancellationToken::new());
     is_send(uploader.upload(&job, record(), &cancel));

@@ -1,16 +1,12 @@
 //! A migration store among strangers.
 
-#![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
-
-mod common;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use common::proxy::Fault;
-use common::seaweed::Seaweed;
-use common::{BUCKET, credentials, impatient};
+use crate::support::proxy::Fault;
+use crate::support::seaweed::Seaweed;
+use crate::support::{BUCKET, credentials, impatient};
 use flotilla_objstore::{Credentials, Location, MigrationStore, ServerOptions, Target};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -24,7 +20,7 @@ const SOON: Duration = Duration::from_secs(5);
 
 #[tokio::test]
 async fn a_crowd_that_asks_nothing_keeps_nobody_out() {
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let options = ServerOptions::new(format!("s3://{BUCKET}/store"));
     let store = MigrationStore::new(&options, &credentials(&fake.endpoint)).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -53,13 +49,13 @@ async fn a_crowd_that_asks_nothing_keeps_nobody_out() {
 
 #[tokio::test]
 async fn a_store_whose_keys_cannot_write_says_so_beforehand() {
-    let fake = common::fake::start().await;
-    let read_only = |seen: &common::proxy::Seen| match &seen.method[..] {
+    let fake = crate::support::fake::start().await;
+    let read_only = |seen: &crate::support::proxy::Seen| match &seen.method[..] {
         "PUT" => Fault::Status(403, "AccessDenied"),
         _ => Fault::Pass,
     };
-    let proxy = common::proxy::start(&fake.endpoint, read_only).await;
-    let url = common::migration_store(&proxy.endpoint, Duration::from_secs(60), None).await;
+    let proxy = crate::support::proxy::start(&fake.endpoint, read_only).await;
+    let url = crate::support::migration_store(&proxy.endpoint, Duration::from_secs(60), None).await;
     let location = Location { url, ..Location::default() };
     let target = Target::with(&location, &Credentials::default(), impatient()).unwrap();
     let error = target.check_writable().await.unwrap_err();
@@ -80,18 +76,18 @@ async fn ask(method: Method, url: &str, body: Vec<u8>) -> (String, Value) {
 async fn the_plain_protocol_will_do_and_no_store_remembers_anything() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     let call = async |method, path: &str, body: Value| {
-        let store = common::migration_store(&server.endpoint(), Duration::from_secs(60), None).await;
+        let store = crate::support::migration_store(&server.endpoint(), Duration::from_secs(60), None).await;
         ask(method, &format!("{store}/api/v2/migration{path}"), body.to_string().into()).await.1
     };
     let send =
         async |url: &Value, bytes: &[u8]| ask(Method::PUT, url.as_str().unwrap(), bytes.into()).await.0;
-    let dump = common::bytes(6 * common::MIB);
+    let dump = crate::support::bytes(6 * crate::support::MIB);
     for in_parts in [false, true] {
         let made = call(Method::POST, "", json!({})).await;
         let id = made["id"].as_str().unwrap();
         if in_parts {
             let begun = call(Method::PUT, &format!("/{id}/multipart"), json!({ "part_count": 2 })).await;
-            let (urls, (first, second)) = (&begun["multipart_urls"], dump.split_at(5 * common::MIB));
+            let (urls, (first, second)) = (&begun["multipart_urls"], dump.split_at(5 * crate::support::MIB));
             let etags = json!({ "2": send(&urls["2"], second).await, "1": send(&urls["1"], first).await });
             let all =
                 json!({ "multipart_upload_id": begun["multipart_upload_id"], "multipart_etags": etags });
@@ -106,23 +102,23 @@ async fn the_plain_protocol_will_do_and_no_store_remembers_anything() {
 
 #[tokio::test]
 async fn a_lost_answer_does_not_spoil_a_registration() {
-    let fake = common::fake::start().await;
+    let fake = crate::support::fake::start().await;
     let lost = Arc::new(AtomicBool::new(false));
     let once = lost.clone();
-    let lose_one = move |seen: &common::proxy::Seen| {
+    let lose_one = move |seen: &crate::support::proxy::Seen| {
         let is_it = seen.method == "PUT" && seen.path.ends_with("MIGRATION.json");
         if is_it && !once.swap(true, Ordering::Relaxed) { Fault::LoseReply } else { Fault::Pass }
     };
-    let proxy = common::proxy::start(&fake.endpoint, lose_one).await;
-    common::open(common::Mode::Store, &proxy.endpoint).await;
+    let proxy = crate::support::proxy::start(&fake.endpoint, lose_one).await;
+    crate::support::open(crate::support::Mode::Store, &proxy.endpoint).await;
     assert!(lost.load(Ordering::Relaxed));
 }
 
 /// Each of up to ten thousand URLs would repeat it.
 #[tokio::test]
 async fn a_long_upload_id_is_refused() {
-    let fake = common::fake::start().await;
-    let store = common::migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
+    let fake = crate::support::fake::start().await;
+    let store = crate::support::migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
     let made = ask(Method::POST, &format!("{store}/api/v2/migration"), Vec::new()).await.1;
     let url = format!("{store}/api/v2/migration/{}/multipart", made["id"].as_str().unwrap());
     let client = reqwest::Client::builder().no_proxy().build().unwrap();

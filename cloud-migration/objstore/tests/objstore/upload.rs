@@ -1,15 +1,11 @@
 //! Uploads against a small S3 in memory, through a proxy that hurts: every class of failure, in both modes.
 
-#![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
-
-mod common;
-
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::proxy::Fault;
-use common::{MODES, Mode, Record, bytes, impatient, job, limits, open, open_with, record, send};
+use crate::support::proxy::Fault;
+use crate::support::{MODES, Mode, Record, bytes, impatient, job, limits, open, open_with, record, send};
 use flotilla_objstore::{FailureClass, Limits, RequestOptions, Uploader};
 use tokio_util::sync::CancellationToken;
 
@@ -18,8 +14,8 @@ const PART: usize = 100_000;
 #[tokio::test]
 async fn a_small_file_goes_in_one_request_and_only_once() {
     for mode in MODES {
-        let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
-        let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+        let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
+        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, Limits::default());
         for content in [&bytes(0)[..], &bytes(1), &bytes(300_000)] {
             let job = job(dir.path(), &format!("m1-a1/g1/{}.kvd", content.len()), content);
@@ -34,12 +30,12 @@ async fn a_small_file_goes_in_one_request_and_only_once() {
 #[tokio::test]
 async fn parts_may_end_in_any_order() {
     for mode in MODES {
-        let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
+        let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
         let delay = |part: u32| Duration::from_millis(20 * u64::from(13_u32.saturating_sub(part)));
-        let plan = move |seen: &common::proxy::Seen| {
+        let plan = move |seen: &crate::support::proxy::Seen| {
             seen.part().map_or(Fault::Pass, |part| Fault::Delay(delay(part)))
         };
-        let proxy = common::proxy::start(&fake.endpoint, plan).await;
+        let proxy = crate::support::proxy::start(&fake.endpoint, plan).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART as u64, 13));
         let job = job(dir.path(), "m1-a1/f.kvd", &bytes(PART * 12 + 7));
         let record = record();
@@ -55,8 +51,8 @@ async fn parts_may_end_in_any_order() {
 #[tokio::test]
 async fn more_than_a_thousand_parts_sent_and_resumed() {
     for mode in MODES {
-        let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
-        let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+        let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
+        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(300, 8));
         let mut job = job(dir.path(), "m1-a1/f.kvd", &bytes(300 * 1_204 + 1));
         // The store dies at part 1100; everything before is kept.
@@ -97,8 +93,8 @@ async fn every_fault_of_a_part_is_survived() {
     ];
     let all = faults.into_iter().flat_map(|fault| MODES.map(|mode| (mode, fault.clone())));
     futures::future::join_all(all.map(|(mode, (fault, class))| async move {
-        let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
-        let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+        let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
+        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         // Silence must be told from a busy machine: where it is not the fault, nobody waits for it.
         let idle = Duration::from_secs(if matches!(fault, Fault::Hang) { 4 } else { 60 });
         let target = open_with(mode, &proxy.endpoint, RequestOptions { idle, ..impatient() }).await;
@@ -120,8 +116,8 @@ async fn every_fault_of_a_part_is_survived() {
 #[tokio::test]
 async fn an_expired_url_is_made_anew_once() {
     for mode in MODES {
-        let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
-        let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+        let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
+        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART as u64, 3));
         let expired = std::sync::Mutex::new(std::collections::BTreeSet::new());
         // The first URL of each part is refused, whenever it comes; a second one is taken only if it is another one.
@@ -155,8 +151,8 @@ async fn a_completion_may_fail_be_lost_or_lie() {
     ];
     for mode in MODES {
         for (fault, times) in faults.clone() {
-            let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
-            let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+            let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
+            let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
             let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART as u64, 3));
             let job = job(dir.path(), "m1-a1/f.kvd", &bytes(PART * 5 + 7));
             let (hit, hurt) = (std::sync::atomic::AtomicUsize::new(0), fault.clone());
@@ -175,8 +171,8 @@ async fn a_completion_may_fail_be_lost_or_lie() {
 #[tokio::test]
 async fn a_lost_upload_is_begun_again() {
     for mode in MODES {
-        let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
-        let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+        let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
+        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART as u64, 2));
         let store = fake.store.clone();
         let once = std::sync::Once::new();
@@ -197,8 +193,8 @@ async fn a_lost_upload_is_begun_again() {
 #[tokio::test]
 async fn what_was_sent_is_kept_and_what_is_wrong_at_the_store_is_not() {
     for mode in MODES {
-        let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
-        let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+        let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
+        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART as u64, 2));
         let mut job = job(dir.path(), "m1-a1/f.kvd", &bytes(PART * 9 + 7));
         let record = record();
@@ -231,8 +227,8 @@ async fn what_was_sent_is_kept_and_what_is_wrong_at_the_store_is_not() {
 #[tokio::test]
 async fn cancelling_stops_at_once_even_in_mid_part() {
     for mode in MODES {
-        let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
-        let proxy = common::proxy::start(&fake.endpoint, |seen| {
+        let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
+        let proxy = crate::support::proxy::start(&fake.endpoint, |seen| {
             if seen.part().is_some() { Fault::Hang } else { Fault::Pass }
         })
         .await;
@@ -258,14 +254,14 @@ async fn cancelling_stops_at_once_even_in_mid_part() {
 
 #[tokio::test]
 async fn a_busy_store_gets_fewer_requests_at_a_time() {
-    let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
-    let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+    let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
+    let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
     let uploader = Uploader::new(open(Mode::Bucket, &proxy.endpoint).await, limits(PART as u64, 8));
-    let busy = |seen: &common::proxy::Seen| match seen.part() {
+    let busy = |seen: &crate::support::proxy::Seen| match seen.part() {
         Some(_) => Fault::Status(503, "SlowDown"),
         None => Fault::Pass,
     };
-    let slow = |seen: &common::proxy::Seen| match seen.part() {
+    let slow = |seen: &crate::support::proxy::Seen| match seen.part() {
         Some(_) => Fault::Delay(Duration::from_millis(50)),
         None => Fault::Pass,
     };
@@ -287,7 +283,7 @@ async fn a_busy_store_gets_fewer_requests_at_a_time() {
 #[tokio::test]
 async fn what_cannot_be_recorded_is_aborted() {
     for mode in MODES {
-        let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
+        let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
         let uploader = Uploader::new(open(mode, &fake.endpoint).await, limits(PART as u64, 3));
         let job = job(dir.path(), "m1-a1/f.kvd", &bytes(PART * 3));
         let refusing = Arc::new(Record { refuses: true, ..Record::default() });
@@ -299,7 +295,7 @@ async fn what_cannot_be_recorded_is_aborted() {
 
 #[tokio::test]
 async fn a_local_file_that_is_not_what_was_dumped_is_not_sent() {
-    let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
+    let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
     let uploader = Uploader::new(open(Mode::Bucket, &fake.endpoint).await, limits(PART as u64, 3));
     let job = job(dir.path(), "m1-a1/f.kvd", &bytes(PART * 3));
     for content in [bytes(PART * 3 - 1), {
@@ -322,8 +318,8 @@ async fn a_local_file_that_is_not_what_was_dumped_is_not_sent() {
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_of_a_damaged_file_never_become_an_object() {
     for mode in MODES {
-        let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
-        let proxy = common::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
+        let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
+        let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let uploader = Uploader::new(open(mode, &proxy.endpoint).await, limits(PART as u64, 3));
         let (whole, mut torn) = (bytes(PART * 5), bytes(PART * 5));
         torn[PART * 4] ^= 1;
@@ -359,7 +355,7 @@ fn damaged_small(dir: &std::path::Path) -> flotilla_objstore::UploadJob {
 
 #[tokio::test]
 async fn the_rate_is_never_passed() {
-    let (fake, dir) = (common::fake::start().await, tempfile::tempdir().unwrap());
+    let (fake, dir) = (crate::support::fake::start().await, tempfile::tempdir().unwrap());
     let rate = 2_000_000;
     let limits = Limits { bytes_per_second: rate, ..limits(PART as u64, 4) };
     let uploader = Uploader::new(open(Mode::Bucket, &fake.endpoint).await, limits);

@@ -126,11 +126,6 @@ impl Proxy {
         self.shared.fired.load(Ordering::SeqCst)
     }
 
-    /// Every request so far.
-    pub fn seen(&self) -> Vec<Seen> {
-        self.shared.seen.lock().clone()
-    }
-
     /// Forgets them.
     pub fn forget(&self) {
         self.shared.seen.lock().clear();

@@ -1,14 +1,10 @@
 //! How fast it is. Not judged by itself: `cargo test --release -p flotilla-objstore speed -- --ignored --nocapture
 //! --test-threads 1` prints figures, of this machine under whatever else it does.
 
-#![allow(clippy::unwrap_used, reason = "a test says what it means by failing")]
-
-mod common;
-
 use std::time::{Duration, Instant};
 
-use common::seaweed::Seaweed;
-use common::{BUCKET, MIB, bucket, bytes, record};
+use crate::support::seaweed::Seaweed;
+use crate::support::{BUCKET, MIB, bucket, bytes, record};
 use flotilla_dump::{
     Codec, Digest, DumpReader, DumpWriter, FORMAT, FileHeader, Position, RowKind, RowRef, ShardFacts,
 };
