@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use flotilla_env::Environment;
-use flotilla_env::net::{GrpcService, Lane};
+use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
     Directory, GetCareRequest, GetCareResponse, QueryRequest, QueryResponse, ShardConfig,
@@ -193,7 +193,7 @@ impl Prober {
     }
 
     fn service(&self, address: &str) -> Result<GrpcService, String> {
-        self.environment.network.connect(address, Lane::Client).map_err(|error| error.to_string())
+        self.environment.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())
     }
 
     async fn answer<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, String> {

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_env::Environment;
-use flotilla_env::net::{GrpcService, Lane, Network};
+use flotilla_env::net::{ConnectionClass, GrpcService, Network};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::identity::stamp;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
@@ -65,6 +65,6 @@ impl Links {
 
     fn service(&self, address: &str) -> Result<GrpcService, Failure> {
         let failed = |error| Failure::unsent(address, FailureKind::Unreachable, format!("{error}"));
-        self.network.connect(address, Lane::Client).map_err(failed)
+        self.network.connect(address, ConnectionClass::Client).map_err(failed)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use flotilla_objstore::{BackupError, Location, Patience, Target};
+use flotilla_objstore::{Location, ObjstoreError, RequestOptions, Target};
 
 use crate::exit;
 
@@ -24,15 +24,15 @@ pub fn open(args: &ReachArgs) -> anyhow::Result<Target> {
         credentials_file: args.credentials_file.clone(),
         external_id: None,
     };
-    Target::open(&location, Patience::default()).map_err(|error| failed(&error))
+    Target::open(&location, RequestOptions::default()).map_err(|error| failed(&error))
 }
 
 /// The error, with the exit code that it calls for.
-pub fn failed(error: &BackupError) -> anyhow::Error {
+pub fn failed(error: &ObjstoreError) -> anyhow::Error {
     let message = error.to_string();
     match error {
-        BackupError::Invalid(_) | BackupError::Credentials(_) => exit::misuse(message),
-        BackupError::Unreachable { .. } => exit::unreachable(message),
+        ObjstoreError::Invalid(_) | ObjstoreError::Credentials(_) => exit::misuse(message),
+        ObjstoreError::Unreachable { .. } => exit::unreachable(message),
         _ => exit::no(message),
     }
 }

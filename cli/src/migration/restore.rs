@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_env::net::Lane;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
 use flotilla_proto::restore_v1::{Progress as Step, RunRequest};
 use serde_json::json;
@@ -92,7 +92,7 @@ pub async fn drive(
 }
 
 async fn at(asker: &Asker, address: &str, request: RunRequest, bar: &Progress) -> At {
-    let service = match asker.environment().network.connect(address, Lane::Client) {
+    let service = match asker.environment().network.connect(address, ConnectionClass::Client) {
         Ok(service) => service,
         Err(error) => return At::Refused(error.to_string()),
     };

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use flotilla_dump::MANIFEST_NAME;
-use flotilla_objstore::{BackupError, Verified, VerifyEvents};
+use flotilla_objstore::{ObjstoreError, Verified, VerifyEvents};
 use serde_json::{Value, json};
 
 use super::reach::{self, ReachArgs};
@@ -52,9 +52,9 @@ pub async fn run(common: &Common, args: VerifyArgs) -> Result<()> {
     if verified.wrong.is_empty() { Ok(()) } else { Err(exit::told_no()) }
 }
 
-fn missing(url: &str, error: &BackupError) -> anyhow::Error {
+fn missing(url: &str, error: &ObjstoreError) -> anyhow::Error {
     match error {
-        BackupError::NotFound { key } if key == MANIFEST_NAME => {
+        ObjstoreError::NotFound { key } if key == MANIFEST_NAME => {
             let why = "there was never a dump, or the migration did not end";
             exit::no(format!("{url}: no {MANIFEST_NAME} here, so this is no whole dump: {why}"))
         }

@@ -10,7 +10,7 @@ use flotilla_checker::record::Text;
 use flotilla_cloud_migration::options::{FreezeUntil, Options, Target};
 use flotilla_cloud_migration::{Record, State};
 use flotilla_dump::{DumpReader, MANIFEST_NAME, Manifest, ManifestFile, RowKind};
-use flotilla_env::net::{GrpcService, Lane};
+use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_env::{Environment, Random as _};
 use flotilla_proto::identity::stamp;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
@@ -230,7 +230,7 @@ impl Courier {
         F: FnOnce(Grpc) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let service = self.env.network.connect(address, Lane::Client);
+        let service = self.env.network.connect(address, ConnectionClass::Client);
         let service = service.map_err(|error| Status::unavailable(error.to_string()))?;
         match timeout(ATTEMPT, call(Grpc::new(service))).await {
             Ok(answer) => answer.map(Response::into_inner),

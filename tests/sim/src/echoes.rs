@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::net::Lane;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{NodeRecord, Register, RegisterRequest};
 use flotilla_proto::identity::stamp;
@@ -47,7 +47,9 @@ pub async fn register_late(world: &Arc<World>, record: NodeRecord) {
     let register = Register { cluster: CLUSTER.to_string(), node, disk, address: own, zone };
     let env = world.client_world(ECHO);
     for controller in 1..=world.plan.controllers {
-        let Ok(service) = env.network.connect(&address(controller), Lane::Client) else { continue };
+        let Ok(service) = env.network.connect(&address(controller), ConnectionClass::Client) else {
+            continue;
+        };
         let request = RegisterRequest { register: Some(register.clone()) };
         let mut grpc = ShardCtrlerServiceClient::new(service);
         // Whether anybody took it does not matter.
@@ -80,7 +82,7 @@ async fn repeat(world: &Arc<World>, write: CommandRequest) {
     // Its shard may have moved. Who does not serve it refuses.
     for (gid, _) in &world.plan.groups {
         let Some((node, _)) = observe::leader(&views, *gid) else { continue };
-        let Ok(service) = env.network.connect(&address(node), Lane::Client) else { continue };
+        let Ok(service) = env.network.connect(&address(node), ConnectionClass::Client) else { continue };
         let request = CommandRequest { gid: *gid, timeout_ms: WORK_MS, ..write.clone() };
         let mut grpc = ShardKvServiceClient::new(service);
         let answer = timeout(ATTEMPT, grpc.command(stamp(request, Some(CLUSTER)))).await;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_checker::report;
 use flotilla_checker::sometimes::{self, Sometimes};
-use flotilla_env::failpoints::site;
+use flotilla_env::failpoints::failpoint;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -258,7 +258,7 @@ impl Harvest {
     fn missing(&self) -> Vec<(String, &'static str)> {
         let marks = sometimes::missing(&self.counts).into_iter().filter(|one| self.is_due(one));
         let marks = marks.map(|one| (one.name.to_owned(), one.means));
-        let sites = site::ALL.iter().filter(|_| self.as_drawn && self.seeds >= SITES);
+        let sites = failpoint::ALL.iter().filter(|_| self.as_drawn && self.seeds >= SITES);
         let sites = sites.map(|name| (format!("site_{name}"), "this fault site fired"));
         let sites = sites.filter(|(name, _)| !self.counts.contains_key(name));
         let means = "most runs had traffic before they were healed";
@@ -317,7 +317,7 @@ mod tests {
 
     fn without(name: &str, seeds: u64) -> Harvest {
         let marks = sometimes::ALL.iter().map(|one| one.name.to_owned());
-        let all = marks.chain(site::ALL.iter().map(|name| format!("site_{name}")));
+        let all = marks.chain(failpoint::ALL.iter().map(|name| format!("site_{name}")));
         let counts = all.filter(|one| one != name).map(|one| (one, 1)).collect();
         Harvest { seeds, as_drawn: true, counts, ..Harvest::default() }
     }

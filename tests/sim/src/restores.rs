@@ -18,7 +18,7 @@ use std::time::Duration;
 use flotilla_checker::invariants::cut::Dump;
 use flotilla_checker::record::{Text, View};
 use flotilla_env::Environment;
-use flotilla_env::net::Lane;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
 use flotilla_proto::restore_v1::{Progress, RunRequest};
 use flotilla_shardkv::ShardKv;
@@ -149,7 +149,7 @@ impl Restorer {
     /// Asks one node, and hears it out.
     async fn at(&self, node: MachineId) -> At {
         let request = RunRequest { url: self.url.clone(), ..RunRequest::default() };
-        let service = match self.env.network.connect(&address(node), Lane::Client) {
+        let service = match self.env.network.connect(&address(node), ConnectionClass::Client) {
             Ok(service) => service,
             Err(error) => return At::Not(error.to_string()),
         };

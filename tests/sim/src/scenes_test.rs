@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::Client;
-use flotilla_env::failpoints::mark;
+use flotilla_env::failpoints::probe;
 use flotilla_node::Settings;
 use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
 use flotilla_types::{GroupId, ShardId, shard_of_key};
@@ -191,7 +191,7 @@ async fn writers_that_come_one_by_one_share_entries() {
 #[tokio::test(start_paused = true)]
 async fn f6_groups_that_lose_each_other_in_a_copy_serve_on_and_go_on_from_there() {
     let scene = Scene::set(1, small_pieces()).await;
-    scene.cut_at(mark::MOVE_MID_COPY);
+    scene.cut_at(probe::MOVE_MID_COPY);
     scene.order_move().await;
     let stuck = scene.told("it fails, and says so", |one| one.retries >= 2).await;
     assert!(stuck.bytes > 0 && stuck.step == "rows" && stuck.last_error.contains("group 1"), "{stuck:?}");
@@ -206,7 +206,7 @@ async fn f6_groups_that_lose_each_other_in_a_copy_serve_on_and_go_on_from_there(
 #[tokio::test(start_paused = true)]
 async fn f6_a_deletion_that_is_stuck_names_the_old_owner_and_the_reason() {
     let scene = Scene::set(1, small_pieces()).await;
-    scene.cut_at(mark::MOVE_INSTALLED);
+    scene.cut_at(probe::MOVE_INSTALLED);
     scene.order_move().await;
     let stuck = scene.told("it fails, and says so", |one| one.step == "deleting").await;
     assert!(stuck.from == 1 && !stuck.ended && stuck.last_error.contains("group 1"), "{stuck:?}");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_checker::record::Line;
-use flotilla_env::failpoints::mark;
+use flotilla_env::failpoints::probe;
 use flotilla_workload::Sink as _;
 use futures::FutureExt as _;
 use tokio::sync::Notify;
@@ -22,14 +22,14 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const KEPT: u64 = 5;
 /// From each of these on, somebody else may lead a group or serve a shard, a replica has other rows, or nobody may write.
 const STEPS: [&str; 8] = [
-    mark::ELECTION_WON,
-    mark::SNAPSHOT_INSTALLED,
-    mark::MOVE_ADOPTED,
-    mark::MOVE_SEALED,
-    mark::MOVE_INSTALLED,
-    mark::MOVE_DELETED,
-    mark::MOVE_ACKNOWLEDGED,
-    mark::GROUP_FROZEN,
+    probe::ELECTION_WON,
+    probe::SNAPSHOT_INSTALLED,
+    probe::MOVE_ADOPTED,
+    probe::MOVE_SEALED,
+    probe::MOVE_INSTALLED,
+    probe::MOVE_DELETED,
+    probe::MOVE_ACKNOWLEDGED,
+    probe::GROUP_FROZEN,
 ];
 
 /// Whoever looks.

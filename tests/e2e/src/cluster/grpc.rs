@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_env::net::{GrpcService, Lane};
+use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
     AdminResponse, GetStatusRequest, GetStatusResponse, JoinRequest, LeaveRequest, MoveRequest, QueryRequest,
@@ -47,7 +47,10 @@ impl Cluster {
 
     fn service(&self, node: u64) -> GrpcService {
         let address = &self.node(node).plan().listen;
-        self.env().network.connect(address, Lane::Client).expect("an address of ours is well formed")
+        self.env()
+            .network
+            .connect(address, ConnectionClass::Client)
+            .expect("an address of ours is well formed")
     }
 
     /// The controller's numbers, as one node has them.

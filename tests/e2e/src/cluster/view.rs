@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_env::Environment;
-use flotilla_env::net::Lane;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{
     GetDigestRequest, GetStatusRequest, GetStatusResponse, GroupStatus, ReplicaStatus, ShardPhase,
@@ -120,7 +120,7 @@ fn replica_words(replica: &ReplicaStatus) -> String {
 }
 
 async fn ask(env: &Environment, address: &str) -> Result<GetStatusResponse, String> {
-    let service = env.network.connect(address, Lane::Client).map_err(|error| error.to_string())?;
+    let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
     match timeout(QUESTION_TIMEOUT, node.get_status(GetStatusRequest { gid: None })).await {
         Ok(answer) => answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned()),
@@ -130,7 +130,7 @@ async fn ask(env: &Environment, address: &str) -> Result<GetStatusResponse, Stri
 
 /// The digest of one replica, with the index it is of.
 pub async fn digest(env: &Environment, address: &str, gid: u64) -> Result<(u64, u64), String> {
-    let service = env.network.connect(address, Lane::Client).map_err(|error| error.to_string())?;
+    let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service);
     match timeout(QUESTION_TIMEOUT * 5, node.get_digest(GetDigestRequest { gid })).await {
         Ok(Ok(answer)) if answer.get_ref().found => Ok((answer.get_ref().applied, answer.get_ref().digest)),

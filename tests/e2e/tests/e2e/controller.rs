@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotilla_client::{Client, ClientError};
 use flotilla_e2e::cluster::{Cluster, Wish, eventually, new_groups, shards_of};
-use flotilla_env::net::Lane;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::ctrl_v1::{Code, GroupState, Join, Leave, Move, NewGroup, ShardConfig};
 use flotilla_types::GroupId;
 use futures::future::join_all;
@@ -356,7 +356,7 @@ async fn health_and_reflection_answer_standard_tools() {
     cluster.join(&client, &[(1, ALL)]).await;
     let service = || {
         let address = &cluster.endpoints()[0];
-        cluster.env().network.connect(address, Lane::Client).expect("an address")
+        cluster.env().network.connect(address, ConnectionClass::Client).expect("an address")
     };
     let health = || async {
         let request = HealthCheckRequest { service: "flotilla.kv.v1.ShardKvService".to_owned() };

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use flotilla_env::net::{GrpcService, Lane, Listener, Network, NetworkError, StoreService};
+use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError, StoreService};
 use flotilla_env::process::Process;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -36,7 +36,7 @@ impl Port {
 
 #[async_trait]
 impl Network for Port {
-    fn connect(&self, address: &str, _lane: Lane) -> Result<GrpcService, NetworkError> {
+    fn connect(&self, address: &str, _lane: ConnectionClass) -> Result<GrpcService, NetworkError> {
         let caller = Caller {
             net: self.net.clone(),
             machine: self.machine,

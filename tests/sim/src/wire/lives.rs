@@ -4,7 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use flotilla_env::failpoints::Faults;
+use flotilla_env::failpoints::Failpoints;
 use flotilla_node::{Node, NodeError};
 use flotilla_raft_store::Writer;
 use futures::future::BoxFuture;
@@ -20,7 +20,7 @@ use crate::disk::SimDisk;
 pub(super) struct Lives {
     pub stage: Arc<Stage>,
     pub watch: Arc<Watch>,
-    pub marks: Faults,
+    pub marks: Failpoints,
 }
 
 impl Lives {

@@ -26,7 +26,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use flotilla_checker::invariants::substance::{self, Floor};
 use flotilla_checker::record::{self, End, Line, Operation, Run, Violation};
 use flotilla_checker::{Limits, expiry, judge_within, report, undecided};
-use flotilla_env::failpoints::Faults;
+use flotilla_env::failpoints::Failpoints;
 use flotilla_env::{Clock, Environment, Spawner};
 use flotilla_node::{NodeOptions, Settings};
 use flotilla_types::{ClusterId, NodeId};
@@ -156,7 +156,7 @@ fn address(node: u64) -> String {
     format!("n{node}:{PORT}")
 }
 
-fn environment(dice: Dice, faults: &Faults) -> Environment {
+fn environment(dice: Dice, faults: &Failpoints) -> Environment {
     Environment {
         clock: Arc::new(WireClock),
         random: Arc::new(dice),
@@ -207,7 +207,7 @@ pub fn run(seed: u64, overrides: &Overrides) -> anyhow::Result<Outcome> {
     let stage = Arc::new(Stage::default());
     let record = Arc::new(Memory::default());
     let watch = Arc::new(Watch::new(stage.clone(), record.clone()));
-    let lives = Lives { stage: stage.clone(), watch, marks: Faults::counting() };
+    let lives = Lives { stage: stage.clone(), watch, marks: Failpoints::counting() };
     let mut sim = turmoil::Builder::new()
         .simulation_duration(SIMULATED_MAX)
         .epoch(UNIX_EPOCH + START)

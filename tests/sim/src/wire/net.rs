@@ -11,8 +11,8 @@ use std::task::{Context, Poll};
 
 use async_trait::async_trait;
 use flotilla_env::net::{
-    CLIENT_PROBE_INTERVAL, CONNECT_TIMEOUT, CallError, GrpcService, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
-    Lane, Listener, Network, NetworkError,
+    CLIENT_PROBE_INTERVAL, CONNECT_TIMEOUT, CallError, ConnectionClass, GrpcService, KEEPALIVE_INTERVAL,
+    KEEPALIVE_TIMEOUT, Listener, Network, NetworkError,
 };
 use futures::stream;
 use hyper_util::rt::TokioIo;
@@ -41,12 +41,12 @@ pub(super) fn writes(from: IpAddr, to: IpAddr) -> u64 {
 /// The network of one host. Must be used inside that host's tasks.
 #[derive(Default)]
 pub struct WireNetwork {
-    services: Mutex<BTreeMap<(String, Lane), GrpcService>>,
+    services: Mutex<BTreeMap<(String, ConnectionClass), GrpcService>>,
 }
 
 #[async_trait]
 impl Network for WireNetwork {
-    fn connect(&self, address: &str, lane: Lane) -> Result<GrpcService, NetworkError> {
+    fn connect(&self, address: &str, lane: ConnectionClass) -> Result<GrpcService, NetworkError> {
         let mut services = self.services.lock();
         if let Some(service) = services.get(&(address.to_owned(), lane)) {
             return Ok(service.clone());

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use flotilla_objstore::{Location, Patience, Target};
+use flotilla_objstore::{Location, RequestOptions, Target};
 use serde_json::Value;
 
 use super::fixture::{FAST, Fixture, SLOW, Store, is};
@@ -101,7 +101,8 @@ async fn an_upload_that_nobody_recorded_goes_in_the_end() {
     let first = fixture.store.manifest("first");
     let key = first["files"][0]["key"].as_str().expect("a file").replacen("m1-", "m2-", 1);
     let (url, credentials_file) = (fixture.store.url("second"), Some(fixture.store.keys().into()));
-    let target = Target::open(&Location { url, credentials_file, external_id: None }, Patience::default());
+    let target =
+        Target::open(&Location { url, credentials_file, external_id: None }, RequestOptions::default());
     let target = target.expect("the keys are right");
     let leave_one = async |_: &Value| {
         target.create_upload(&key, 1).await.expect("the store takes it");
@@ -117,7 +118,8 @@ async fn an_upload_that_nobody_recorded_goes_in_the_end() {
 async fn a_dump_that_has_lost_an_object_is_not_done() {
     let Some(fixture) = Fixture::new().await else { return };
     let (url, credentials_file) = (fixture.store.url("robbed"), Some(fixture.store.keys().into()));
-    let target = Target::open(&Location { url, credentials_file, external_id: None }, Patience::default());
+    let target =
+        Target::open(&Location { url, credentials_file, external_id: None }, RequestOptions::default());
     let target = target.expect("the keys are right");
     // Some seconds for each file, one after the other.
     fixture.start("robbed", &["--upload-bytes-per-second=300000", "--parallel-parts=1"]).await;

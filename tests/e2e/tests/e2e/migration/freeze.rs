@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use flotilla_client::{Batch, Client, ClientError, ClientOptions, Expected, Kind};
 use flotilla_e2e::cluster::{Cluster, key_of};
 use flotilla_env::Environment;
-use flotilla_env::net::Lane;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::freeze_v1::FreezeRequest;
 use flotilla_proto::freeze_v1::freeze_request::Step;
 use flotilla_proto::freeze_v1::freeze_service_client::FreezeServiceClient;
@@ -145,7 +145,8 @@ async fn a_thaw_by_hand_breaks_it() {
     let freeze = status["freeze"]["id"].as_u64().expect("a freeze");
     let leader = fixture.cluster.wait_leader(1).await;
     let address = fixture.cluster.node(leader).plan().listen.clone();
-    let service = fixture.cluster.env().network.connect(&address, Lane::Client).expect("an address");
+    let service =
+        fixture.cluster.env().network.connect(&address, ConnectionClass::Client).expect("an address");
     let request = FreezeRequest { gid: 1, step: Some(Step::Thaw(Thaw { freeze })) };
     let answer = FreezeServiceClient::new(service).step(request).await.expect("answers").into_inner();
     assert_eq!(answer.code(), Code::Ok, "{answer:?}");
@@ -292,7 +293,8 @@ async fn nothing_secret_gets_out() {
     assert_eq!(over["state"], "done", "{over}");
     for node in fixture.cluster.nodes() {
         let address = fixture.cluster.node(node).plan().listen.clone();
-        let service = fixture.cluster.env().network.connect(&address, Lane::Client).expect("an address");
+        let service =
+            fixture.cluster.env().network.connect(&address, ConnectionClass::Client).expect("an address");
         let mut grpc = MigrationServiceClient::new(service);
         let get = GetRequest { id: 0, stale: true };
         said += &format!("{:?}", grpc.get(get).await.expect("answers"));

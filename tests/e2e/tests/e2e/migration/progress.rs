@@ -2,7 +2,7 @@
 
 use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
-use flotilla_env::net::Lane;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{State, WatchRequest};
 use futures::TryStreamExt;
@@ -36,7 +36,11 @@ async fn watchers_and_metrics_follow_an_upload_to_its_end() {
     rises(&fixture, "upload_speed_bytes_per_second").await;
 
     // This node sends, so it knows the record.
-    let service = fixture.cluster.env().network.connect(&fixture.cluster.node(1).plan().listen, Lane::Client);
+    let service = fixture
+        .cluster
+        .env()
+        .network
+        .connect(&fixture.cluster.node(1).plan().listen, ConnectionClass::Client);
     let mut grpc = MigrationServiceClient::new(service.expect("an address"));
     let mut stream = grpc.watch(WatchRequest { id: 0 }).await.expect("it may be watched").into_inner();
     let first = stream.message().await.expect("it is told").expect("there is a migration");

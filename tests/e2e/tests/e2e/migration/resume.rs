@@ -7,7 +7,7 @@ use std::path::Path;
 
 use flotilla_e2e::cluster::{Cluster, eventually};
 use flotilla_e2e::proxy::{LinkFaults, Proxy};
-use flotilla_env::net::Lane;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{Dumped, FilesRequest};
 use serde_json::Value;
@@ -66,7 +66,8 @@ async fn resumed(way: fn(Store) -> Store) {
 /// The files of group 1 that are made: of each what it holds, and under which assignment it was made last.
 async fn made(fixture: &Fixture, node: u64, id: u64) -> BTreeMap<u32, (Dumped, u32)> {
     let address = &fixture.cluster.node(node).plan().listen;
-    let service = fixture.cluster.env().network.connect(address, Lane::Client).expect("an address");
+    let service =
+        fixture.cluster.env().network.connect(address, ConnectionClass::Client).expect("an address");
     let request = FilesRequest { id, from: 0, limit: 0, stale: true };
     let answer = MigrationServiceClient::new(service).files(request).await.expect("answers");
     let own = answer.into_inner().files.into_iter().filter(|file| file.gid == 1);

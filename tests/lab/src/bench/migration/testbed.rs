@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use flotilla_bench::{Gaps, Sampler};
 use flotilla_cli::{Asker, Common, Progress, accepted, exit, probe, store_error};
-use flotilla_objstore::{Location, Patience, Target};
+use flotilla_objstore::{Location, RequestOptions, Target};
 use flotilla_proto::migration_v1::{CancelRequest, GetRequest, Options, Record, StartRequest, State};
 
 use super::super::failed;
@@ -121,7 +121,7 @@ impl<'a> Testbed<'a> {
 
     /// How much was dumped in a round: keys and values, in MiB.
     pub async fn raw_mib(&self, round: u32) -> Result<f64> {
-        let target = Target::open(&self.location(&super::upload::name(round)), Patience::default());
+        let target = Target::open(&self.location(&super::upload::name(round)), RequestOptions::default());
         let failed = |error| store_error(&error);
         let manifest = target.map_err(failed)?.manifest().await.map_err(failed)?;
         Ok(manifest.raw_bytes as f64 / f64::from(1 << 20))
@@ -133,7 +133,7 @@ impl<'a> Testbed<'a> {
 
     fn target(&self) -> Result<Target> {
         let (url, credentials_file) = (self.args.to.clone(), self.args.credentials_file.clone());
-        Target::open(&Location { url, credentials_file, external_id: None }, Patience::default())
+        Target::open(&Location { url, credentials_file, external_id: None }, RequestOptions::default())
             .map_err(|error| store_error(&error))
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use flotilla_bench::{Base, Sampler};
 use flotilla_cli::store_error;
-use flotilla_objstore::{Limits, Patience, PlainClient, Target};
+use flotilla_objstore::{Limits, PlainClient, RequestOptions, Target};
 use flotilla_proto::migration_v1::{Record, State};
 use serde::Serialize;
 
@@ -81,7 +81,7 @@ pub async fn measure(testbed: &Testbed<'_>, number: u32) -> Result<Carried> {
 async fn plain(testbed: &Testbed<'_>, record: &Record, number: u32) -> Result<f64> {
     testbed.say("sending as a plain client");
     let failed = |error| store_error(&error);
-    let target = Target::open(&testbed.location(&name(number)), Patience::default()).map_err(failed)?;
+    let target = Target::open(&testbed.location(&name(number)), RequestOptions::default()).map_err(failed)?;
     let manifest = target.manifest().await.map_err(failed)?;
     let lengths: Vec<u64> = manifest.files.iter().map(|file| file.length).collect();
     let senders: BTreeSet<u64> = record.groups.iter().map(|group| group.node).collect();
