@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use flotilla_env::Environment;
 use flotilla_env::leader::{Miss, find_leader};
-use flotilla_env::net::{GrpcService, Lane};
+use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{ChangeResponse, Redirect, Verdict};
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
@@ -50,8 +50,11 @@ impl Asker {
 
     /// A client of one node.
     pub fn grpc(&self, address: &str) -> Result<Grpc, String> {
-        let service =
-            self.environment.network.connect(address, Lane::Client).map_err(|error| error.to_string())?;
+        let service = self
+            .environment
+            .network
+            .connect(address, ConnectionClass::Client)
+            .map_err(|error| error.to_string())?;
         let grpc = Grpc::new(service);
         Ok(grpc.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
     }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::failpoints::site;
+use flotilla_env::failpoints::failpoint;
 use flotilla_types::MemberId;
 use flotilla_types::mutants::{self, Bug};
 use futures::future::OptionFuture;
@@ -128,7 +128,7 @@ impl LogCompactor {
         (entries > 0 && gap && !mutants::is(Bug::PurgeBeforeSnapshot))
             || entries >= sooner(self.limits.snapshot_entries).max(1)
             || (entries > 0 && self.log.appended_bytes() >= sooner(self.limits.snapshot_log_bytes))
-            || (entries >= EARLY_ENTRIES && self.links.faults.fires(site::EARLY_SNAPSHOT))
+            || (entries >= EARLY_ENTRIES && self.links.faults.fires(failpoint::EARLY_SNAPSHOT))
     }
 
     /// The index after the last snapshot's.
@@ -158,7 +158,7 @@ impl LogCompactor {
         {
             self.log.purge(applied);
         }
-        let keep_entries = self.links.faults.choose(site::GREEDY_PURGE, self.limits.keep_entries, 0);
+        let keep_entries = self.links.faults.choose(failpoint::GREEDY_PURGE, self.limits.keep_entries, 0);
         let keeping = self.log.purge_keeping(keep_entries, self.limits.keep_bytes);
         let Some(upto) = self.snapshot_next().checked_sub(1).min(keeping) else { return Purge::Done };
         let kept = self.keep_after(upto);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_env::failpoints::mark;
+use flotilla_env::failpoints::probe;
 use flotilla_types::{MemberId, StateMachine};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
@@ -77,7 +77,7 @@ impl<M: StateMachine> Group<M> {
     pub async fn change_members(&self, voters: BTreeSet<MemberId>) -> Result<(), MemberError> {
         let change = ChangeMembers::ReplaceAllVoters(voters);
         let changed = self.raft().change_membership(change, false).await.map(drop).map_err(member_error);
-        changed.inspect(|()| self.inner.faults.seen(mark::REPLICA_REPLACED))
+        changed.inspect(|()| self.inner.faults.seen(probe::REPLICA_REPLACED))
     }
 
     /// Removes members that do not vote.
@@ -163,7 +163,7 @@ impl<M: StateMachine> Group<M> {
             Err(_) => false,
         };
         if handed_over {
-            self.inner.faults.seen(mark::LEADER_HANDED_OVER);
+            self.inner.faults.seen(probe::LEADER_HANDED_OVER);
         }
         Ok(handed_over)
     }

@@ -16,7 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::failpoints::Faults;
+use flotilla_env::failpoints::Failpoints;
 use flotilla_env::{Clock, Spawner};
 use flotilla_types::StateMachine;
 use openraft::Instant;
@@ -93,7 +93,7 @@ pub(crate) struct Inner<M: StateMachine> {
     progress: watch::Receiver<Progress>,
     stopped: watch::Receiver<Option<String>>,
     spawner: Spawner,
-    faults: Faults,
+    faults: Failpoints,
     store: Arc<Store>,
     claim: Mutex<Option<Claim>>,
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::failpoints::Faults;
+use flotilla_env::failpoints::Failpoints;
 use flotilla_env::{Environment, Spawner};
 use flotilla_types::StateMachine;
 use futures::future::BoxFuture;
@@ -212,7 +212,7 @@ async fn open_storage<M: StateMachine>(
     machine: M::Options,
     store: &Arc<Store>,
     tail_bytes_max: usize,
-    faults: &Faults,
+    faults: &Failpoints,
 ) -> Result<Storage<M>, StoreError> {
     let name = || format!("replica {id}");
     // What an earlier opening has queued comes first.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::failpoints::{Faults, site};
+use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::{StateMachine, Wire};
 use futures::future::{FutureExt, OptionFuture};
@@ -55,7 +55,7 @@ pub(crate) struct Proposals<M: StateMachine> {
     progress: watch::Receiver<Progress>,
     limits: GroupLimits,
     writer: Arc<LogWriter>,
-    faults: Faults,
+    faults: Failpoints,
 }
 
 impl<M: StateMachine> Proposals<M> {
@@ -66,7 +66,7 @@ impl<M: StateMachine> Proposals<M> {
         limits: &GroupLimits,
         timings: &RaftTimings,
         writer: Arc<LogWriter>,
-        faults: Faults,
+        faults: Failpoints,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (queue, queued) = mpsc::channel(limits.queue_proposals_max.max(1));
         let room = Arc::new(Semaphore::new(limits.queue_bytes_max.min(Semaphore::MAX_PERMITS)));
@@ -107,7 +107,7 @@ impl<M: StateMachine> Proposals<M> {
             check_readable::<M>(&commands)?;
         }
         let full = || ProposeError::Overloaded { retry_after_ms: RETRY_AFTER_MS };
-        if self.writer.is_full() || self.faults.fires(site::REFUSED_PROPOSAL) {
+        if self.writer.is_full() || self.faults.fires(failpoint::REFUSED_PROPOSAL) {
             return Err(full());
         }
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -122,7 +122,7 @@ impl<M: StateMachine> Proposals<M> {
         let answer =
             wait.await.unwrap_or_else(|_| Err(ProposeError::Unknown("the replica stopped".to_owned())));
         match answer {
-            Ok(_) if self.faults.fires(site::LOST_PROPOSAL_ANSWER) => {
+            Ok(_) if self.faults.fires(failpoint::LOST_PROPOSAL_ANSWER) => {
                 Err(ProposeError::Unknown("the answer was lost".to_owned()))
             }
             answer => answer,
@@ -157,7 +157,7 @@ struct Coalescer<M: StateMachine> {
     waiting: VecDeque<Proposal<M>>,
     limits: GroupLimits,
     patience: Duration,
-    faults: Faults,
+    faults: Failpoints,
 }
 
 impl<M: StateMachine> Coalescer<M> {
@@ -204,7 +204,7 @@ impl<M: StateMachine> Coalescer<M> {
     /// What is queued, up to the bounds of an entry. Proposals nobody waits for any more are dropped.
     fn entry(&mut self) -> Vec<Proposal<M>> {
         let (mut entry, mut bytes, mut commands) = (Vec::new(), 0, 0);
-        let tiny = self.faults.fires(site::TINY_ENTRY);
+        let tiny = self.faults.fires(failpoint::TINY_ENTRY);
         let now = Instant::now();
         while let Some(proposal) = self.waiting.pop_front().or_else(|| self.queued.try_recv().ok()) {
             if now.saturating_duration_since(proposal.queued) > self.patience {

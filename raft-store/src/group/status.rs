@@ -1,6 +1,6 @@
 //! Publishes this replica's role, leader and indexes for others to watch.
 
-use flotilla_env::failpoints::{Faults, mark};
+use flotilla_env::failpoints::{Failpoints, probe};
 use flotilla_types::MemberId;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -85,7 +85,7 @@ pub(crate) async fn watch_raft(
     sender: watch::Sender<Progress>,
     stopped: watch::Sender<Option<String>>,
     failure: watch::Receiver<Option<Failure>>,
-    faults: Faults,
+    faults: Failpoints,
 ) {
     let (mut server, metrics) = (raft.server_metrics(), raft.metrics());
     let (mut applied, mut committed) = (raft.watch_apply_progress(), raft.watch_commit_progress());
@@ -96,7 +96,7 @@ pub(crate) async fn watch_raft(
         sender.send_if_modified(|before| {
             let changed = *before != now;
             if now.role == Role::Leader && before.role != Role::Leader {
-                faults.seen(mark::ELECTION_WON);
+                faults.seen(probe::ELECTION_WON);
             }
             *before = now;
             changed

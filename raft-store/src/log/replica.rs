@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flotilla_env::failpoints::{Faults, mark};
+use flotilla_env::failpoints::{Failpoints, probe};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::WriteOp;
 use flotilla_types::mutants::{self, Bug};
@@ -45,7 +45,7 @@ pub(crate) struct ReplicaLog {
     state: Mutex<State>,
     /// The last operation that is on disk.
     durable: Arc<AtomicU64>,
-    pub faults: Faults,
+    pub faults: Failpoints,
 }
 
 #[derive(Default)]
@@ -95,7 +95,7 @@ impl ReplicaLog {
             last: stored.last.as_ref().map(convert::log_id_from),
             ..State::default()
         };
-        let (state, durable, faults) = (state.into(), Arc::default(), Faults::none());
+        let (state, durable, faults) = (state.into(), Arc::default(), Failpoints::none());
         let log = Self { id, engine, writer, tail_bytes_max, state, durable, faults };
         log.check_ends()?;
         Ok(log)
@@ -234,7 +234,7 @@ impl ReplicaLog {
         state.generation += 1;
         self.submit(&mut state, rows, Done::Nobody);
         drop(state);
-        self.faults.seen(mark::LOG_PURGED);
+        self.faults.seen(probe::LOG_PURGED);
     }
 
     fn table_key(&self, id: &LogId) -> Vec<u8> {

@@ -5,7 +5,7 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::{Arc, Weak};
 
-use flotilla_env::failpoints::site;
+use flotilla_env::failpoints::failpoint;
 use futures::stream::{self, Stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, RaftLogReader};
@@ -77,7 +77,7 @@ impl RaftLogReader<C> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let bytes_max = self.log.faults.choose(site::TINY_LOG_READ, READ_BYTES, 1);
+        let bytes_max = self.log.faults.choose(failpoint::TINY_LOG_READ, READ_BYTES, 1);
         let entries = self.log.read(start..end, bytes_max)?;
         match entries.first() {
             Some(first) if first.log_id.index == start => Ok(entries),

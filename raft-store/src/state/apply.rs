@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_env::failpoints::mark;
+use flotilla_env::failpoints::probe;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::{EngineError, StateMachine, Txn, Wire};
 use openraft::storage::{ApplyResponder, EntryResponder};
@@ -137,7 +137,7 @@ impl<M: StateMachine> Replica<M> {
         if let Some((table, prefix, log_key)) = table {
             // Before the rest, and not while readers wait: nobody reads these rows yet.
             before.db.engine.ingest_sst(&table, prefix, &log_key)?;
-            self.faults.seen(mark::TABLE_TAKEN);
+            self.faults.seen(probe::TABLE_TAKEN);
         }
         let db = before.db.clone();
         let after = View { machine: Arc::new(machine), db: before.db, applied };

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_env::failpoints::mark;
+use flotilla_env::failpoints::probe;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{EngineError, StateMachine};
@@ -122,7 +122,7 @@ impl<M: StateMachine> Replica<M> {
         }
         let snapshot = StoredSnapshot::keep(&self.dir, &path, meta)?;
         rubbish.spare();
-        self.faults.seen(mark::SNAPSHOT_BUILT);
+        self.faults.seen(probe::SNAPSHOT_BUILT);
         let snapshot = self.supersede(snapshot);
         // It may hold what was given back while it was built: then whoever waits for that learns that another one is needed.
         self.freed.send_if_modified(|times| {
@@ -190,7 +190,7 @@ impl<M: StateMachine> Replica<M> {
         old.guard.doom();
         drop(old);
         self.supersede(snapshot);
-        self.faults.seen(mark::SNAPSHOT_INSTALLED);
+        self.faults.seen(probe::SNAPSHOT_INSTALLED);
         Ok(())
     }
 

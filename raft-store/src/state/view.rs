@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use flotilla_env::failpoints::Faults;
+use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::engine::{Reader, Rows};
 use flotilla_types::{EngineError, StateMachine, WriteBatch};
@@ -135,7 +135,7 @@ pub(crate) struct Replica<M: StateMachine> {
     pub freed: watch::Sender<u64>,
     /// Whether entries may be left out in apply. Raft never does; openraft's storage suite does.
     pub allows_gaps: bool,
-    pub faults: Faults,
+    pub faults: Failpoints,
     /// The first failure of the rows. Whoever meets one says so here, and then the replica stops.
     pub failure: watch::Sender<Option<Failure>>,
     /// Nothing is applied or installed any more. Changes under the lock of `view`.
@@ -169,7 +169,7 @@ impl<M: StateMachine> Replica<M> {
             garbage: watch::Sender::new((0, mark)),
             freed: watch::Sender::new(0),
             allows_gaps: false,
-            faults: Faults::none(),
+            faults: Failpoints::none(),
             failure: watch::Sender::default(),
             closed: AtomicBool::new(false),
         })

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use flotilla_env::failpoints::site;
-use flotilla_env::net::Lane;
+use flotilla_env::failpoints::failpoint;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::MemberId;
 use flotilla_types::mutants::{self, Bug};
@@ -86,8 +86,8 @@ where
     let over = CancellationToken::new();
     let (outbound, _over) = (outbound.take_until(over.clone().cancelled_owned()), over.drop_guard());
     let patience = Duration::from_millis(link.timings().append_ms_max);
-    let patience = link.links.faults.choose(site::EARLY_APPEND_TIMEOUT, patience, PAUSE_MIN);
-    let mut client = link.client(Lane::Append)?;
+    let patience = link.links.faults.choose(failpoint::EARLY_APPEND_TIMEOUT, patience, PAUSE_MIN);
+    let mut client = link.client(ConnectionClass::Append)?;
     let late = link.timeout(RPCTypes::AppendEntries, patience);
     let opening: BoxFuture<'static, _> = Box::pin(async move { client.stream_append(outbound).await });
     let opened = tokio::time::timeout(patience, opening).await;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Spawner;
-use flotilla_env::failpoints::Faults;
-use flotilla_env::net::{GrpcService, Lane, Network};
+use flotilla_env::failpoints::Failpoints;
+use flotilla_env::net::{ConnectionClass, GrpcService, Network};
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::raft_service_client::RaftServiceClient;
 use flotilla_types::{ClusterId, MemberId, NodeId};
@@ -66,7 +66,7 @@ pub(crate) struct PeerClients {
     pub read_index_acks: Arc<ReadIndexAcks>,
     /// Where to note who gets a snapshot.
     pub snapshot_progress: Arc<SnapshotProgress>,
-    pub faults: Faults,
+    pub faults: Failpoints,
 }
 
 impl PeerClients {
@@ -106,11 +106,11 @@ impl PeerClient {
         known.unwrap_or_else(|| self.peer.address.clone())
     }
 
-    pub fn client(&self, lane: Lane) -> Result<RaftClient, Unreachable<C>> {
+    pub fn client(&self, lane: ConnectionClass) -> Result<RaftClient, Unreachable<C>> {
         self.client_at(&self.address(), lane)
     }
 
-    pub fn client_at(&self, address: &str, lane: Lane) -> Result<RaftClient, Unreachable<C>> {
+    pub fn client_at(&self, address: &str, lane: ConnectionClass) -> Result<RaftClient, Unreachable<C>> {
         let service = self.links.network.connect(address, lane);
         let service = service.map_err(|error| Unreachable::new(&error))?;
         let client = RaftServiceClient::new(service);
@@ -159,7 +159,7 @@ impl PeerClient {
         // A vote that nobody asks for yet: whether it would be given or not, the last entry is answered.
         let rpc = VoteRequest::<C>::new(Vote::new(term, self.links.own.member), None);
         let request = self.vote_request(&rpc, true);
-        let client = self.client(Lane::Heartbeat);
+        let client = self.client(ConnectionClass::Heartbeat);
         let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
         let call: BoxFuture<'static, _> = Box::pin(async move { client.vote(request).await });
         let answer = tokio::time::timeout(patience, call).await;
@@ -174,7 +174,7 @@ impl PeerClient {
         pre_vote: bool,
     ) -> Result<(VoteResponse<C>, u64), RPCError<C>> {
         let request = self.vote_request(&rpc, pre_vote);
-        let mut client = self.client(Lane::Heartbeat)?;
+        let mut client = self.client(ConnectionClass::Heartbeat)?;
         let timeout = Duration::from_millis(self.links.timings.election_ms_max);
         let sent = Instant::now();
         let reply =
@@ -290,7 +290,7 @@ impl RaftNetworkV2<C> for PeerClient {
             last: request.last_log_id().map(convert::log_id),
             to_leader: request.to_node_id().get(),
         };
-        let mut client = self.client(Lane::Heartbeat)?;
+        let mut client = self.client(ConnectionClass::Heartbeat)?;
         let timeout = Duration::from_millis(self.links.timings.election_ms_max);
         let reply = self
             .call(

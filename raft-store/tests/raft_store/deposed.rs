@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use flotilla_env::Environment;
-use flotilla_env::net::{GrpcService, Lane, Listener, Network, NetworkError, TcpNetwork};
+use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError, TcpNetwork};
 use flotilla_raft_store::test_machine::{Answer, Kv, PUT, Query, command};
 use flotilla_raft_store::{
     Group, GroupOptions, Peer, ProposeError, RaftServer, RaftTimings, Store, StoreOptions,
@@ -31,7 +31,8 @@ use tonic::service::Routes;
 
 use crate::common::{CLUSTER, PATIENCE, eventually, replica};
 
-const LANES: [Lane; 4] = [Lane::Heartbeat, Lane::Append, Lane::Bulk, Lane::Client];
+const LANES: [ConnectionClass; 4] =
+    [ConnectionClass::Heartbeat, ConnectionClass::Append, ConnectionClass::Bulk, ConnectionClass::Client];
 
 /// One direction: whether bytes arrive. What does not arrive is not lost.
 type Gate = watch::Sender<bool>;
@@ -45,10 +46,10 @@ struct Wire {
 
 /// All of them, by who connects, where to, and the lane.
 #[derive(Default)]
-struct Wires(Mutex<BTreeMap<(u64, String, Lane), Arc<Wire>>>);
+struct Wires(Mutex<BTreeMap<(u64, String, ConnectionClass), Arc<Wire>>>);
 
 impl Wires {
-    fn wire(&self, from: u64, to: &str, lane: Lane) -> Arc<Wire> {
+    fn wire(&self, from: u64, to: &str, lane: ConnectionClass) -> Arc<Wire> {
         let mut wires = self.0.lock();
         wires.entry((from, to.to_owned(), lane)).or_insert_with(|| lay(to.to_owned())).clone()
     }
@@ -95,7 +96,7 @@ struct Wired {
 
 #[async_trait]
 impl Network for Wired {
-    fn connect(&self, address: &str, lane: Lane) -> Result<GrpcService, NetworkError> {
+    fn connect(&self, address: &str, lane: ConnectionClass) -> Result<GrpcService, NetworkError> {
         self.tcp.connect(&self.wires.wire(self.from, address, lane).address.to_string(), lane)
     }
 
@@ -177,11 +178,12 @@ async fn answers_from_before_an_election_confirm_no_read() {
     sleep(Duration::from_millis(100)).await;
 
     // Only the old leader's appends still arrive, and nobody's answers.
-    let appends: Vec<_> = others.iter().map(|n| wires.wire(old, &nodes[n].address, Lane::Append)).collect();
+    let appends: Vec<_> =
+        others.iter().map(|n| wires.wire(old, &nodes[n].address, ConnectionClass::Append)).collect();
     for n in &others {
         for lane in LANES {
             wires.wire(old, &nodes[n].address, lane).answers.send_replace(false);
-            wires.wire(old, &nodes[n].address, lane).requests.send_replace(lane == Lane::Append);
+            wires.wire(old, &nodes[n].address, lane).requests.send_replace(lane == ConnectionClass::Append);
             wires.wire(*n, &nodes[&old].address, lane).requests.send_replace(false);
         }
     }

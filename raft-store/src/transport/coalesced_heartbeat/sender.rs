@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::iter::{from_fn, once};
 use std::time::Duration;
 
-use flotilla_env::net::Lane;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::limits::GROUPS_MAX;
 use openraft::base::BoxFuture;
@@ -40,7 +40,7 @@ impl HeartbeatSenders {
         if let Some(way) = heartbeat_senders.get(&address).filter(|way| !way.is_closed()) {
             return Ok((way.clone(), false));
         }
-        let client = link.client_at(&address, Lane::Heartbeat);
+        let client = link.client_at(&address, ConnectionClass::Heartbeat);
         let client = client.map_err(|error| Status::unavailable(error.to_string()))?;
         let (way, asked) = mpsc::channel(GROUPS_MAX);
         let beats = Beats::of(link);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_env::failpoints::{Faults, site};
-use flotilla_env::net::Lane;
+use flotilla_env::failpoints::{Failpoints, failpoint};
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::snapshot_frame::Frame;
 use futures::{Stream, stream};
@@ -59,7 +59,7 @@ pub(crate) async fn send(
     let install = Duration::from_millis(link.timings().snapshot_install_ms_max)
         + Duration::from_secs(reader.bytes() / VERIFY_BYTES_PER_SECOND);
     let frames = frames(reader, begin, progress.clone(), link.links.throttle.clone());
-    let mut client = link.client(Lane::Bulk)?;
+    let mut client = link.client(ConnectionClass::Bulk)?;
     let stalled = stalled(link, &progress, install);
     let sending: BoxFuture<'static, _> = Box::pin(async move { client.install_snapshot(frames).await });
     let sent = tokio::select! {
@@ -121,7 +121,7 @@ struct Reader {
     file: usize,
     offset: u64,
     open: Option<Box<dyn File>>,
-    faults: Faults,
+    faults: Failpoints,
 }
 
 enum State {
@@ -140,7 +140,7 @@ fn frames(
         let (progress, throttle) = (progress.clone(), throttle.clone());
         async move {
             if let State::Chunks(reader) = &state
-                && reader.faults.fires(site::SLOW_SNAPSHOT_CHUNK)
+                && reader.faults.fires(failpoint::SLOW_SNAPSHOT_CHUNK)
             {
                 tokio::time::sleep(SLOW_CHUNK).await;
             }
@@ -184,7 +184,7 @@ impl Reader {
                 closed.insert(self.snapshot.disk_files().open(&path, OpenMode::Read)?)
             }
         };
-        let size_max = self.faults.choose(site::TINY_SNAPSHOT_CHUNK, CHUNK_BYTES, TINY_CHUNK_BYTES);
+        let size_max = self.faults.choose(failpoint::TINY_SNAPSHOT_CHUNK, CHUNK_BYTES, TINY_CHUNK_BYTES);
         let size = (bytes - self.offset).min(size_max);
         let mut data = vec![0; usize::try_from(size).map_err(io::Error::other)?];
         file.read_exact_at(&mut data, self.offset)?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Environment;
-use flotilla_env::failpoints::Faults;
+use flotilla_env::failpoints::Failpoints;
 use flotilla_raft_store::test_machine::{Answer, Command, Kv, Query, Response};
 use flotilla_raft_store::{
     Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, RaftServer, RaftTimings, ReplicaId, Store,
@@ -47,7 +47,8 @@ impl Node {
 
     /// The same with whatever storage.
     pub async fn start_on(store: StoreOptions, address: Option<String>, limits: &GroupLimits) -> Self {
-        let (n, env) = (store.node.get(), Environment { faults: Faults::counting(), ..Environment::real() });
+        let (n, env) =
+            (store.node.get(), Environment { faults: Failpoints::counting(), ..Environment::real() });
         let store = Store::open(store, &env).expect("store");
         let address = address.unwrap_or_else(|| "127.0.0.1:0".to_owned());
         let listener = env.network.listen(address.parse().expect("address")).await.expect("listen");
