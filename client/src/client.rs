@@ -60,8 +60,8 @@ const REISSUES_MAX: usize = 2;
 impl Client {
     /// Connects to a cluster with the default [`ClientOptions`].
     ///
-    /// `endpoints` are the `host:port` addresses of one or more nodes. The client learns the rest of the cluster
-    /// from the first node that answers.
+    /// `endpoints` are the `host:port` addresses of one or more nodes. The client learns the rest of the
+    /// cluster from the first node that answers.
     ///
     /// # Errors
     /// [`ClientError::Invalid`] if an endpoint is malformed, [`ClientError::Unreachable`] if no node answers
@@ -272,7 +272,8 @@ impl Client {
         Command { op: Op { kind: Some(kind) }, id: None, consistency, clock: &self.core.clock }
     }
 
-    /// Carries out a read. Boxed, as writes are: each caller moves its future before that begins, and these are large.
+    /// Carries out a read. Boxed, as writes are: each caller moves its future before that begins, and these
+    /// are large.
     fn ask(&self, get: kv::Get, consistency: Consistency) -> BoxFuture<'_, Result<Reply, ClientError>> {
         Box::pin(async move {
             let deadline = self.deadline();

@@ -1,7 +1,7 @@
 //! The client library.
 //!
-//! A program needs only this crate and tokio. Every type that the API mentions is re-exported here; the nested
-//! messages of status replies are in [`proto`].
+//! A program needs only this crate and tokio. Every type that the API mentions is re-exported here; the
+//! nested messages of status replies are in [`proto`].
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -54,11 +54,12 @@
 //!
 //! # What a caller may rely on
 //!
-//! * A write is applied once, however often it was sent: every attempt carries the same id, and the cluster remembers.
-//! * [`ClientError::is_indeterminate`] is true whenever a write may have been done though the call failed. Every other error
-//!   means that nothing was written. A refusal after a lost attempt counts as unknown.
-//! * A call ends by its deadline. Everything is bounded: lanes, calls in flight, queues, message sizes; past a bound calls
-//!   wait.
+//! * A write is applied once, however often it was sent: every attempt carries the same id, and the cluster
+//!   remembers.
+//! * [`ClientError::is_indeterminate`] is true whenever a write may have been done though the call failed.
+//!   Every other error means that nothing was written. A refusal after a lost attempt counts as unknown.
+//! * A call ends by its deadline. Everything is bounded: lanes, calls in flight, queues, message sizes; past
+//!   a bound calls wait.
 //! * Dropping a call's future leaves its outcome unknown, and nothing else.
 //! * Clock, randomness, network and tasks come from the [`Environment`], timers from
 //!   tokio: in a simulation a client is deterministic.
@@ -68,7 +69,8 @@
 //! * `client`: the operations. `scan`, `batch`, `admin`, `status`: the larger ones.
 //! * `drive` and `trip`: one call's way through the cluster; `verdict` reads answers for them.
 //! * `pipe` and `flight`: the one stream of operations to each node. `links`: all connections.
-//! * `topology` and `watch`: what is known of the cluster, and keeping it fresh. `successor`: who took over from a silent leader.
+//! * `topology` and `watch`: what is known of the cluster, and keeping it fresh. `successor`: who took over
+//!   from a silent leader.
 //! * `shares`: what calls wait for. `lanes` and `clock`: what makes a write's id.
 //!
 //! Absent: transactions over several shards, caching of values, and TLS.
@@ -120,6 +122,7 @@ pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};
 pub use topology::View;
 pub use values::{Cas, Expected, Read, Versioned, Written};
 
-/// The backoff between attempts. It starts low, because most retries follow a leader change that is already over.
+/// The backoff between attempts. It starts low, because most retries follow a leader change that is already
+/// over.
 const BACKOFF: flotilla_env::Backoff =
     flotilla_env::Backoff::new(std::time::Duration::from_millis(4), std::time::Duration::from_millis(400));

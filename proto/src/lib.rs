@@ -1,7 +1,7 @@
 //! The gRPC protocol: `.proto` files and the code generated from them.
 //!
-//! * `proto/*.proto` are the contract. Messages that are replicated are defined once, in an `api` crate, and mapped
-//!   here by name ([`kv_v1`], [`ctrl_v1`] use them directly), so no conversion can lose a field.
+//! * `proto/*.proto` are the contract. Messages that are replicated are defined once, in an `api` crate, and
+//!   mapped here by name ([`kv_v1`], [`ctrl_v1`] use them directly), so no conversion can lose a field.
 //! * [`identity`]: which cluster a request is meant for.
 //! * [`cursor`]: the opaque cursor of a scan, the one corner that uses bincode.
 

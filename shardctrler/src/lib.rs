@@ -25,7 +25,7 @@
 //! * `open` over the stored rows gives a machine equal to the one in memory ([`RowKey`] lists every row).
 //! * Time is what lock commands were stamped with, the greatest so far; nothing else looks at it.
 //!
-//! Cloud migrations are judged by the crate `cloud-migration`; here are their rows, and the pause: while one holds the
+//! Cloud migrations are judged by the crate `flotilla-cloud-migration`; here are their rows, and the pause: while one holds the
 //! configuration still, Join, Leave and Move are refused as [`Code::Paused`].
 //!
 //! Which nodes host a group changes by commands too ([`api::Change`]); what to change when nodes are lost or drained, and who should lead,

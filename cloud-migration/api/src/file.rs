@@ -33,7 +33,7 @@ pub struct File {
     /// What dumping it gave; absent before. Whoever makes it again must get the same.
     #[prost(message, optional, tag = "10")]
     pub dumped: Option<Dumped>,
-    /// Its multipart upload; absent before, and where it goes in one piece.
+    /// Its multipart upload; absent before, and where it goes in one request.
     #[prost(message, optional, tag = "11")]
     pub upload: Option<Upload>,
     /// The finished object's ETag, verbatim; empty before.

@@ -1,7 +1,7 @@
 //! The replicated record of a cloud migration and the commands that change it.
 //!
-//! The crate holds message types only, so that `flotilla-proto` and the client can use them without compiling the
-//! job's state machine (`flotilla-cloud-migration`).
+//! The crate holds message types only, so that `flotilla-proto` and the client can use them without compiling
+//! the job's state machine (`flotilla-cloud-migration`).
 //!
 //! * [`record`], [`file`](mod@file), [`options`] and [`restoring`] are the replicated state.
 //! * [`command`] changes it, and [`refusal`] says why a command was rejected.

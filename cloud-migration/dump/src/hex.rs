@@ -68,7 +68,7 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// Takes the digest of a file piece by piece.
+/// Takes the digest of a file chunk by chunk.
 #[derive(Clone, Default)]
 pub struct FileHasher(blake3::Hasher);
 

@@ -8,21 +8,23 @@
 //!   .kvd:   magic | header | block ... block | index | footer | tail
 //! ```
 //!
-//! A file holds logical rows: keys with their value, version and expiry time, and the client sessions that make
-//! retries apply once. A row does not name its shard, so a cluster with a different shard count can restore it.
+//! A file holds logical rows: keys with their value, version and expiry time, and the client sessions that
+//! make retries apply once. A row does not name its shard, so a cluster with a different shard count can
+//! restore it.
 //!
 //! # Invariants
 //!
 //! * Encoding is deterministic: the same header and rows give the same bytes on every node.
 //! * Rows are in strictly ascending [`Position`] order and lie within the header's range.
-//! * Checksums cover every byte: CRC32C for each section, which locates corruption, and BLAKE3 for the whole file.
-//! * [`Sums`] depend neither on the order of rows nor on how they are split into files, so a dump can be compared
-//!   with a cluster that has a different shard count.
+//! * Checksums cover every byte: CRC32C for each section, which locates corruption, and BLAKE3 for the whole
+//!   file.
+//! * [`Sums`] depend neither on the order of rows nor on how they are split into files, so a dump can be
+//!   compared with a cluster that has a different shard count.
 //! * The reader checks every length against a limit, and returns no row from a block with a bad checksum.
 //! * A prefix without a manifest is not a dump.
 //!
-//! The crate works on the caller's [`std::io::Read`] and [`std::io::Write`]. `flotilla-objstore` transfers the files,
-//! and `flotilla-shardkv` interprets the rows.
+//! The crate works on the caller's [`std::io::Read`] and [`std::io::Write`]. `flotilla-objstore` transfers
+//! the files, and `flotilla-shardkv` interprets the rows.
 
 mod block;
 mod error;

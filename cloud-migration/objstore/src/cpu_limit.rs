@@ -21,8 +21,8 @@ impl Drop for Permit {
     }
 }
 
-/// Runs `work` once fewer than half of the CPUs are running such work. It blocks the calling thread, so call it
-/// from a blocking thread, and let `work` wait for nothing but the disk.
+/// Runs `work` once fewer than half of the CPUs are running such work. It blocks the calling thread, so call
+/// it from a blocking thread, and let `work` wait for nothing but the disk.
 pub fn with_cpu_permit<T>(work: impl FnOnce() -> T) -> T {
     let mut busy = BUSY.lock();
     FREE.wait_while(&mut busy, |busy| *busy >= *MOST);

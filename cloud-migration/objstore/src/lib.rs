@@ -6,11 +6,11 @@
 //!                                      `------> migration store --> S3
 //! ```
 //!
-//! A [`Target`] is either an S3 bucket, for which this crate signs URLs, or a [`MigrationStore`], a service that
-//! holds the credentials and hands out presigned URLs. Either way a request is one HTTP exchange with a presigned
-//! URL, so retries ([`FailureClass`], [`Retries`]) and integrity checks are implemented once. [`Uploader`] sends
-//! files, in parts if they are large, and resumes interrupted uploads. [`PlainClient`] is the baseline that
-//! benchmarks compare it with.
+//! A [`Target`] is either an S3 bucket, for which this crate signs URLs, or a [`MigrationStore`], a service
+//! that holds the credentials and hands out presigned URLs. Either way a request is one HTTP exchange with a
+//! presigned URL, so retries ([`FailureClass`], [`Retries`]) and integrity checks are implemented once.
+//! [`Uploader`] sends files, in parts if they are large, and resumes interrupted uploads. [`PlainClient`] is
+//! the baseline that benchmarks compare it with.
 //!
 //! # Invariants
 //!
@@ -18,8 +18,8 @@
 //! * Credentials, tokens and presigned URLs never appear in errors, logs or `Debug` output.
 //! * Bodies are streamed in chunks, so memory use does not grow with the size of the data.
 //!
-//! The file format is in `flotilla-dump`. The node decides when files are uploaded and records the progress that
-//! [`UploadEvents`] reports.
+//! The file format is in `flotilla-dump`. The node decides when files are uploaded and records the progress
+//! that [`UploadEvents`] reports.
 
 mod address;
 mod cpu_limit;

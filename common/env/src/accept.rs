@@ -1,12 +1,12 @@
 //! The accept loop of a node's ports, which bounds what unauthenticated peers can hold.
 //!
-//! * Each port has [`ConnectionLimits`]: a maximum number of connections, which is also capped at a fraction of the
-//!   process's file descriptor limit. A node that cannot open a log file has to stop.
-//! * A new connection must complete a handshake within a timeout. On the gRPC port the handshake is the HTTP/2
-//!   preface; after it, the server's keep-alive detects dead peers. On the HTTP port the handshake never completes,
-//!   so the timeout bounds the whole connection.
-//! * At the limit, the [`Acceptor`] evicts the oldest connection that has not completed its handshake. If there is
-//!   none, it refuses the new connection. Idle sockets therefore cannot lock clients out.
+//! * Each port has [`ConnectionLimits`]: a maximum number of connections, which is also capped at a fraction
+//!   of the process's file descriptor limit. A node that cannot open a log file has to stop.
+//! * A new connection must complete a handshake within a timeout. On the gRPC port the handshake is the
+//!   HTTP/2 preface; after it, the server's keep-alive detects dead peers. On the HTTP port the handshake
+//!   never completes, so the timeout bounds the whole connection.
+//! * At the limit, the [`Acceptor`] evicts the oldest connection that has not completed its handshake. If
+//!   there is none, it refuses the new connection. Idle sockets therefore cannot lock clients out.
 
 use std::collections::VecDeque;
 use std::io;
@@ -44,8 +44,8 @@ pub(crate) const GRPC: ConnectionLimits = ConnectionLimits {
     handshake_bytes: 24,
     handshake_timeout: Duration::from_secs(10),
 };
-/// For operators, who ask one short question with each connection. An answer takes as long as it takes to ask every
-/// controller in vain.
+/// For operators, who ask one short question with each connection. An answer takes as long as it takes to ask
+/// every controller in vain.
 pub(crate) const HTTP: ConnectionLimits = ConnectionLimits {
     connections: 128,
     files_each: 8,

@@ -1,9 +1,9 @@
 //! The network interface through which gRPC calls leave and enter a process.
 //!
-//! The interface sits above HTTP/2. A [`Network`] hands out tower services that map an HTTP request to an HTTP
-//! response, so tonic's generated clients work unchanged, and it serves a server's [`Routes`]. [`TcpNetwork`] is the
-//! production implementation. The simulator connects clients to routes in memory and drops, delays and duplicates
-//! the encoded frames.
+//! The interface sits above HTTP/2. A [`Network`] hands out tower services that map an HTTP request to an
+//! HTTP response, so tonic's generated clients work unchanged, and it serves a server's [`Routes`].
+//! [`TcpNetwork`] is the production implementation. The simulator connects clients to routes in memory and
+//! drops, delays and duplicates the encoded frames.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -24,7 +24,8 @@ use crate::accept::{self, Acceptor};
 /// Any error below a gRPC call.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Why a call did not reach its service. A type of its own, since a bare box does not pass for `'static` in generated code.
+/// Why a call did not reach its service. A type of its own, since a bare box does not pass for `'static` in
+/// generated code.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct CallError(#[source] pub BoxError);
@@ -106,8 +107,9 @@ pub trait Listener: Send {
 /// Connects to other processes and listens for them.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
-    /// The service at `address` (`host:port`) for one class of traffic. Connects when first used, reconnects by itself; every
-    /// caller of one address and class shares a connection. A deadline per call is the caller's duty.
+    /// The service at `address` (`host:port`) for one class of traffic. Connects when first used, reconnects
+    /// by itself; every caller of one address and class shares a connection. A deadline per call is the
+    /// caller's duty.
     fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError>;
 
     /// Binds `address`; port 0 asks for any free one.
@@ -127,19 +129,22 @@ pub struct TcpNetwork {
 
 /// How long a connect may take.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a connection is probed on which calls wait in silence. One without calls is probed with the next one.
+/// How often a connection is probed on which calls wait in silence. One without calls is probed with the next
+/// one.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the answer to a probe may take: a dead server is noticed in 4 s.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a server probes its clients. Dead ones take room; and a snapshot that a dead leader has half sent holds up the next one's.
+/// How often a server probes its clients. Dead ones take room; and a snapshot that a dead leader has half
+/// sent holds up the next one's.
 pub const CLIENT_PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// HTTP/2 windows: the defaults (64 KiB) stall large values.
 const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
-/// HTTP/2's 16 KiB would cut a piece of a moving shard into dozens of frames, each with system calls of its own.
+/// HTTP/2's 16 KiB would cut a chunk of a moving shard into dozens of frames, each with system calls of its
+/// own.
 const FRAME_BYTES: u32 = 256 * 1024;
-/// The most calls at a time on one connection; further ones wait. A node has a few with another one for each group that both host, and
-/// of groups there are 1024 at most.
+/// The most calls at a time on one connection; further ones wait. A node has a few with another one for each
+/// group that both host, and of groups there are 1024 at most.
 const CALLS_MAX: u32 = 8192;
 
 #[async_trait]

@@ -1,8 +1,9 @@
 //! Attributes tasks to simulated processes, so that the simulator can pause one as SIGSTOP would.
 //!
-//! A task started with [`Process::spawn`] belongs to that process. While a process is paused none of its tasks is
-//! polled; when it resumes, they see all the timers and messages that came due in the meantime. In production every
-//! task belongs to the real process, futures are not wrapped, and a spawn costs one extra thread-local read.
+//! A task started with [`Process::spawn`] belongs to that process. While a process is paused none of its
+//! tasks is polled; when it resumes, they see all the timers and messages that came due in the meantime. In
+//! production every task belongs to the real process, futures are not wrapped, and a spawn costs one extra
+//! thread-local read.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -52,7 +53,8 @@ impl Process {
         }
     }
 
-    /// Lets no task go on beyond its next await, or all of them, in the order in which they would have run. A simulation's only.
+    /// Lets no task go on beyond its next await, or all of them, in the order in which they would have run. A
+    /// simulation's only.
     pub fn pause(self, paused: bool) {
         let Some(pulse) = self.0 else { return };
         pulse.paused.store(paused, Ordering::Relaxed);

@@ -1,4 +1,8 @@
-//! What the controller is asked, and what it answers. Messages with a `prost` derive travel; tags never change meaning.
+//! The commands, queries and replies of the shard controller.
+//!
+//! The crate holds message types only, so that `flotilla-proto` and the client can use them without compiling
+//! the state machine (`flotilla-shardctrler`). Messages that derive `prost::Message` are stored in the Raft
+//! log or sent on the wire, so a tag must never change its meaning.
 
 pub mod command;
 mod directory;

@@ -1,7 +1,7 @@
 //! An in-memory shard controller that checks its invariants after every command.
 //!
-//! The controller's tests and the fuzz targets share it. It does not check that a rebalance moves as few shards as
-//! possible (the `rebalance` tests do), and it involves neither openraft nor RocksDB.
+//! The controller's tests and the fuzz targets share it. It does not check that a rebalance moves as few
+//! shards as possible (the `rebalance` tests do), and it involves neither openraft nor RocksDB.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -238,8 +238,8 @@ fn is_forced(command: &Command) -> bool {
     matches!(&command.kind, Some(Step::Forget(forget)) if forget.force)
 }
 
-/// At most one migration goes on; states go forward, progress never falls, nothing leaves a terminal state, epochs grow,
-/// and a configuration that is held still does not move.
+/// At most one migration goes on; states go forward, progress never falls, nothing leaves a terminal state,
+/// epochs grow, and a configuration that is held still does not move.
 fn check_migrations(before: &ShardCtrler, after: &ShardCtrler, forced: bool) {
     let alive = after.migrations().values().filter(|record| !record.state().is_terminal());
     assert!(alive.count() <= 1, "two migrations at a time");

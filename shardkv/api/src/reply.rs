@@ -65,8 +65,8 @@ pub struct Reply {
     /// The key's version: after the write, or as read. For an absent key: the shard's write counter.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// The last configuration at which this group owned the shard; when it refuses as not serving it, the configuration
-    /// that the shard has processed here.
+    /// The last configuration at which this group owned the shard; when it refuses as not serving it, the
+    /// configuration that the shard has processed here.
     #[prost(uint64, tag = "4")]
     pub config: u64,
     /// The group that answers.
@@ -84,8 +84,8 @@ pub struct Reply {
     /// When to ask again, for `NotReady` and `Overloaded`; 0: the client chooses.
     #[prost(uint64, tag = "9")]
     pub retry_after_ms: u64,
-    /// The shard's replicated time, in milliseconds since 1970 UTC: keeps the client's clock offset true. With `SessionExpired`
-    /// a time at which a new write may be issued.
+    /// The shard's replicated time, in milliseconds since 1970 UTC: keeps the client's clock offset true.
+    /// With `SessionExpired` a time at which a new write may be issued.
     #[prost(uint64, tag = "10")]
     pub time_ms: u64,
     /// The migration that has made the cluster read-only (`ReadOnly`); 0: none.
