@@ -67,3 +67,18 @@ pub enum NodeError {
     #[error(transparent)]
     Fatal(std::sync::Arc<NodeError>),
 }
+
+/// Formats an error and its causes on one line.
+pub fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut next = error.source();
+    while let Some(cause) = next {
+        let cause_text = cause.to_string();
+        if !text.contains(&cause_text) {
+            text.push_str(": ");
+            text.push_str(&cause_text);
+        }
+        next = cause.source();
+    }
+    text
+}

@@ -1,52 +1,53 @@
-//! The node: one process that hosts replicas of the controller and of shard groups.
+//! The server process. A node hosts replicas of the controller and of shard groups.
 //!
 //! ```text
-//!            gRPC                                   other nodes
-//!   clients -----> services --> replicas (Group<M>) <--------- Raft
-//!                                  |     ^
-//!                       actions()  v     |  propose(resolve(outcome))
-//!                                reconciler --> executors --> controller, other groups
-//!                                  ^
-//!                   topology (config, directory) <-- watch <-- controller
+//!              gRPC                                         other nodes
+//!   clients ---------> kv -----> replica (Group<M>) <--------------------- Raft
+//!                                   |     ^
+//!                        actions()  v     |  propose(resolve(outcome))
+//!                                 reconciler --> shard_move --> the controller, other groups
+//!                                   ^
+//!                    topology (configuration, directory) <-- watch <-- the controller
 //! ```
 //!
-//! * [`options`]: what a node is told; checked before anything is touched.
-//! * [`node`]: starts and stops everything in order.
-//! * [`replicas`]: which replicas run here, each [`hosted`]; [`members`] keeps their Raft membership what the directory says.
-//! * [`reconcile`]: the one loop that makes groups work; [`shard_move`] does the I/O of shard groups.
-//! * [`topology`]: what the node knows of the cluster; [`follow`] keeps it fresh, [`register`] announces the node.
-//! * [`services`]: the gRPC doors; [`http`] is the operators'.
+//! There is one module per feature, and each contains its own gRPC service:
 //!
-//! Invariants: the shell decides nothing about data or ownership (machines do); everything that reaches for the
-//! world goes through the [`Environment`](flotilla_env::Environment); every queue and every wait is bounded.
+//! | module | purpose |
+//! |---|---|
+//! | `server` | the gRPC and HTTP listeners, health, status and metrics |
+//! | `kv` | clients' reads and writes |
+//! | `controller` | the controller's service and client, the topology cache, bootstrap and registration |
+//! | `replica` | opens and removes replicas, changes Raft membership, runs the reconciler |
+//! | `shard_move` | moves shards between groups |
+//! | `scheduler` | on the controller's leader: repairs groups and balances replicas, leaders and shards |
+//! | `cloud_migration` | dumps the cluster to an object store, and restores it |
+//!
+//! [`Node`] creates all of them and gives each service or task the handles that it needs. There is no shared
+//! context object.
+//!
+//! Three rules hold throughout. Only the state machines decide about data and ownership. The clock,
+//! randomness, tasks and the network come from the [`Environment`](flotilla_env::Environment). Every queue and
+//! every wait is bounded.
 
-pub mod balance;
-pub mod bootstrap;
-pub mod caretaker;
-pub mod controller;
-pub mod error;
-pub mod follow;
-pub mod health;
-pub mod hosted;
-pub mod http;
-pub mod identity;
-pub mod machines;
-pub mod members;
-pub mod migration;
-pub mod node;
-pub mod options;
-pub mod peers;
-pub mod process;
-pub mod reconcile;
-pub mod register;
-pub mod replicas;
-pub mod services;
-pub mod shard_move;
-pub mod topology;
+mod cloud_migration;
+mod controller;
+mod error;
+mod kv;
+mod node;
+mod options;
+mod replica;
+mod scheduler;
+mod server;
+mod shard_move;
+#[cfg(test)]
+mod tests;
 
-pub use error::NodeError;
+pub use controller::topology::{TopologySnapshot, decode as decode_topology, encode as encode_topology};
+pub use error::{NodeError, error_chain};
 pub use node::Node;
 pub use options::{NodeOptions, OptionsError, Settings};
+pub use replica::Replicas;
+pub use server::health::BEHIND_MAX;
 
 /// The backoff between attempts of a node's background work.
 const BACKOFF: flotilla_env::Backoff =

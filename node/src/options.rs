@@ -7,7 +7,7 @@ use flotilla_raft_store::GroupLimits;
 use flotilla_shardctrler::api::settings::NODE_LOST_AFTER_MS_MIN;
 use flotilla_shardkv::KvLimits;
 use flotilla_types::limits::{MESSAGE_BYTES_MAX, SHARDS_MAX};
-use flotilla_types::{ClusterId, NodeId};
+use flotilla_types::{ClusterId, DiskId, NodeId};
 use serde::Deserialize;
 
 /// Who this node is and whom it belongs to.
@@ -35,6 +35,17 @@ pub struct NodeOptions {
     pub zone: String,
     /// Everything that has a sensible default.
     pub settings: Settings,
+}
+
+/// How the cluster identifies a running node.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeIdentity {
+    pub cluster: ClusterId,
+    pub node: NodeId,
+    /// Changes when the data directory is wiped.
+    pub disk: DiskId,
+    /// The advertised address.
+    pub address: String,
 }
 
 /// What can be tuned. Times in milliseconds, sizes in bytes.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_node::health::BEHIND_MAX;
+use flotilla_node::BEHIND_MAX;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
 use flotilla_proto::kv_v1::{ReplicaStatus, ShardPhase, ShardStatus};
 

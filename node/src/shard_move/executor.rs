@@ -15,10 +15,10 @@ use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use super::MoveTarget;
-use crate::controller::ControllerClient;
-use crate::migration::jobs::Jobs;
-use crate::reconcile::{ActionExecutor, Failure};
-use crate::topology::Topology;
+use crate::cloud_migration::jobs::Jobs;
+use crate::controller::client::ControllerClient;
+use crate::controller::topology::Topology;
+use crate::replica::reconciler::{ActionExecutor, Failure};
 
 /// How long to wait for news of the next configuration before asking for it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

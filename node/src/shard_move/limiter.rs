@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::MoveKey;
-use crate::topology::Topology;
+use crate::controller::topology::Topology;
 
 /// The size of a base-copy chunk while there is client traffic. Writes to the target group queue behind each
 /// chunk in the Raft log, so this trades their tail latency against the speed of the move.

@@ -37,8 +37,8 @@ pub use source::MoveSource;
 pub use target::MoveTarget;
 pub use write_throttle::WriteThrottle;
 
-use crate::balance::Loads;
-use crate::topology::Topology;
+use crate::controller::topology::Topology;
+use crate::scheduler::load::Loads;
 
 /// The state that all shard moves on one node share. Cheap to clone.
 #[derive(Clone)]

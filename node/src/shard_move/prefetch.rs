@@ -11,7 +11,7 @@ use flotilla_types::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::reconcile::Failure;
+use crate::replica::reconciler::Failure;
 
 /// The maximum number of chunks of one group that are prefetched or in flight. Each takes up to 4 MiB.
 const CHUNKS_MAX: usize = 8;

@@ -3,8 +3,8 @@
 use flotilla_env::Environment;
 use flotilla_env::failpoints::probe;
 use flotilla_proto::kv_v1::{
-    Code, Command, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest,
-    GetShardsDataResponse, Reply, TransferAnswer, TransferPhase, command,
+    Code, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest, GetShardsDataResponse,
+    Reply, TransferAnswer, TransferPhase, command,
 };
 use flotilla_raft_store::{Group, ReadError};
 use flotilla_shardkv::ShardKv;
@@ -13,7 +13,7 @@ use flotilla_types::limits::{CHUNK_BYTES, MESSAGE_BYTES_MAX};
 use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 
 use super::ShardMoves;
-use crate::services::{leader_hint, propose_refusal};
+use crate::kv::reply::{commit, leader_hint};
 
 /// Answers the requests of target groups. Cheap to clone.
 ///
@@ -123,17 +123,6 @@ impl MoveSource {
             }
         }
     }
-}
-
-async fn commit(group: &Group<ShardKv>, kind: command::Kind) -> Result<(), Reply> {
-    let response = group.propose(Command { kind: Some(kind) }).await;
-    let reply = match response {
-        Ok(response) => response
-            .reply
-            .unwrap_or_else(|| Reply::refused(Code::Unspecified, "the state machine returned no reply")),
-        Err(error) => propose_refusal(group.id().gid, error),
-    };
-    if reply.code() == Code::Ok { Ok(()) } else { Err(reply) }
 }
 
 fn read_chunk(group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Result<TransferAnswer, ReadError> {

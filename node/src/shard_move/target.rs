@@ -21,9 +21,9 @@ use super::duty_cycle::DutyCycle;
 use super::limiter::Slot;
 use super::prefetch::Prefetcher;
 use super::{MoveKey, ShardMoves};
-use crate::peers::Peers;
-use crate::reconcile::Failure;
-use crate::topology::Topology;
+use crate::controller::topology::Topology;
+use crate::replica::peers::Peers;
+use crate::replica::reconciler::Failure;
 
 /// Pulls shards into one replica while it leads its group.
 pub struct MoveTarget {

@@ -1,7 +1,7 @@
 //! The file in which a node remembers the cluster: with what rot makes of it, and with whatever a controller may have said.
 
 use bytes::Bytes;
-use flotilla_node::topology::{decode, encode};
+use flotilla_node::{decode_topology as decode, encode_topology as encode};
 use flotilla_proto::ctrl_v1::WatchConfigResponse;
 use flotilla_types::Wire;
 

@@ -10,7 +10,7 @@ use flotilla_checker::record::{Event, Fault, Line, View, Violation};
 use flotilla_client::ClientOptions;
 use flotilla_env::failpoints::{Faults, site};
 use flotilla_env::{Environment, Spawner};
-use flotilla_node::replicas::chain;
+use flotilla_node::error_chain;
 use flotilla_node::{Node, NodeError, NodeOptions};
 use flotilla_raft_store::Writer;
 use flotilla_types::{ClusterId, NodeId};
@@ -177,7 +177,7 @@ impl World {
                 self.net.fence(id, true);
                 alive.token.cancel();
                 self.machine(id).drive.cut(false);
-                self.event("start_failed", Some(id), &chain(&error));
+                self.event("start_failed", Some(id), &error_chain(&error));
             }
             Err(_) => {}
         }
@@ -274,7 +274,7 @@ impl World {
     pub fn care(self: &Arc<Self>, id: MachineId) {
         let machine = self.machine(id);
         if let Some(why) = machine.gave_up() {
-            let why = why.err().map(|error| chain(&error)).unwrap_or_default();
+            let why = why.err().map(|error| error_chain(&error)).unwrap_or_default();
             self.event("gave_up", Some(id), &why);
             self.crash(id, true);
             machine.state.lock().failures += 1;

@@ -1,0 +1,75 @@
+//! The gRPC service `FreezeService`, which makes a group read-only for a cloud migration and thaws it again.
+
+use flotilla_env::failpoints::{Failpoints, probe};
+use flotilla_proto::freeze_v1::freeze_request::Step;
+use flotilla_proto::freeze_v1::freeze_service_server::FreezeService;
+use flotilla_proto::freeze_v1::{FreezeRequest, FreezeResponse};
+use flotilla_proto::kv_v1::{Code, Reply, command};
+use flotilla_raft_store::Group;
+use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::api::freeze::Freeze;
+use flotilla_shardkv::api::{Answer, Query};
+use flotilla_types::GroupId;
+use tonic::{Request, Response, Status};
+
+use crate::kv::reply::{commit, read_refusal};
+use crate::replica::Replicas;
+
+/// The service.
+pub struct FreezeHandler {
+    pub faults: Failpoints,
+    pub replicas: Replicas,
+}
+
+#[tonic::async_trait]
+impl FreezeService for FreezeHandler {
+    async fn step(&self, request: Request<FreezeRequest>) -> Result<Response<FreezeResponse>, Status> {
+        let FreezeRequest { gid, step } = request.into_inner();
+        let Some(group) = self.replicas.shards(GroupId(gid)) else {
+            let message = "this node hosts no replica of the group: ask another";
+            return Ok(Response::new(refused(Reply::refused(Code::WrongLeader, message))));
+        };
+        let Some(step) = step else {
+            return Ok(Response::new(refused(Reply::refused(Code::Invalid, "a request without a step"))));
+        };
+        Ok(Response::new(self.take(&group, step).await.unwrap_or_else(refused)))
+    }
+}
+
+impl FreezeHandler {
+    async fn take(&self, group: &Group<ShardKv>, step: Step) -> Result<FreezeResponse, Reply> {
+        let (freeze, kind) = match step {
+            Step::Freeze(freeze) => {
+                let now_ms = group.stamp().await;
+                (freeze.freeze, Some(command::Kind::Freeze(Freeze { now_ms, ..freeze })))
+            }
+            Step::Thaw(thaw) => (thaw.freeze, Some(command::Kind::Thaw(thaw))),
+            Step::Renew(renew) => (renew.freeze, Some(command::Kind::RenewFreeze(renew))),
+            Step::Prove(freeze) => (freeze, None),
+        };
+        if let Some(kind) = kind {
+            let freezes = matches!(kind, command::Kind::Freeze(_));
+            commit(group, kind).await?;
+            if freezes {
+                self.faults.seen(probe::GROUP_FROZEN);
+            }
+        }
+        prove(group, freeze).await
+    }
+}
+
+// What is true now, and at which index: what this replica has applied when it is asked is at least as new.
+async fn prove(group: &Group<ShardKv>, freeze: u64) -> Result<FreezeResponse, Reply> {
+    let refusal = |error| read_refusal(group.id().gid, error);
+    group.read(Query::Freeze(freeze)).await.map_err(refusal)?;
+    let (index, answer) = group.read_local_at(Query::Freeze(freeze)).map_err(refusal)?;
+    let Answer::Freeze(proof) = answer else {
+        return Err(Reply::refused(Code::NotReady, "the replica does not say: ask again"));
+    };
+    let term = group.watch().borrow().term;
+    Ok(FreezeResponse { code: Code::Ok.into(), proof, index, term, ..FreezeResponse::default() })
+}
+
+fn refused(reply: Reply) -> FreezeResponse {
+    FreezeResponse { code: reply.code, hint: reply.hint, message: reply.message, ..FreezeResponse::default() }
+}

@@ -1,0 +1,89 @@
+//! The owner of a migration, which runs on the leader of the controller.
+//!
+//! The owner claims the job under a new epoch, performs the tasks that the job's state calls for, and renews its
+//! lease. After a leader change the new leader claims the next epoch and continues from the job. An owner keeps
+//! only deadlines in memory, so a new owner restarts every timeout.
+//!
+//! * `run`: claiming, the lease, and the loop that starts tasks.
+//! * `tasks`: the I/O of each task.
+//! * `assignment`: which node dumps which group. `stall` detects a node that answers but makes no progress.
+//! * `lock`: the cluster lock that a migration holds while it runs.
+
+mod assignment;
+mod lock;
+mod run;
+mod stall;
+mod tasks;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_cloud_migration::{Record, work};
+use flotilla_env::Environment;
+use flotilla_raft_store::Store;
+use flotilla_types::NodeId;
+use tokio::time::sleep_until;
+use tokio_util::sync::CancellationToken;
+
+use super::job_client::JobClient;
+use super::metrics::Metrics;
+use crate::controller::topology::Topology;
+use crate::replica::Replicas;
+use crate::replica::peers::Peers;
+
+/// How often it is looked whether there is something to own.
+const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Starts an owner for every migration that needs one, while this node leads the controller.
+pub struct Supervisor {
+    pub node: NodeId,
+    pub env: Environment,
+    pub replicas: Replicas,
+    pub topology: Topology,
+    pub peers: Peers,
+    pub job_client: JobClient,
+    pub metrics: Metrics,
+}
+
+impl Supervisor {
+    /// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
+    pub async fn run(self: Arc<Self>, store: Arc<Store>) {
+        let mut owned: BTreeMap<u64, CancellationToken> = BTreeMap::new();
+        loop {
+            owned.retain(|_, over| !over.is_cancelled());
+            for id in wanted(&self.replicas) {
+                if owned.contains_key(&id) {
+                    continue;
+                }
+                let over = CancellationToken::new();
+                owned.insert(id, over.clone());
+                let supervisor = self.clone();
+                self.env.spawner.spawn(async move {
+                    let _over = over.drop_guard();
+                    run::own(&supervisor, id).await;
+                });
+            }
+            sleep_until(store.moment_in(LOOK_INTERVAL)).await;
+        }
+    }
+}
+
+/// The migrations that this node is to own.
+fn wanted(replicas: &Replicas) -> Vec<u64> {
+    let Some(group) = replicas.controller().filter(flotilla_raft_store::Group::is_leader) else {
+        return Vec::new();
+    };
+    group
+        .machine()
+        .migrations()
+        .values()
+        .filter(|record| needs_owner(record))
+        .map(|record| record.id)
+        .collect()
+}
+
+/// Whether an owner has anything to do. What only nodes have to tidy up needs none.
+fn needs_owner(record: &Record) -> bool {
+    !record.state().is_terminal() || !work::of_owner(record).is_empty()
+}

@@ -1,0 +1,119 @@
+//! Commits the batches of a restore to the groups. It needs no manifest, so any node can import a file.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_dump::ManifestFile;
+use flotilla_proto::kv_v1::{Code, Command, Hint, Reply, command};
+use flotilla_proto::restore_v1::step_request::Step;
+use flotilla_proto::restore_v1::{Place, StepRequest, StepResponse};
+use flotilla_raft_store::Group;
+use flotilla_shardkv::api::restore::RestoreRows;
+use flotilla_shardkv::export::heirs;
+use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
+use prost::Message;
+use tokio::time::{sleep, timeout};
+
+use super::{BACKOFF, RestoreError, Restorer, TRIES};
+use crate::replica::peers::Asked;
+use crate::replica::reconciler::Failure;
+
+/// How long this node's own replica may take for a piece before the group is asked like any other.
+const OWN_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The groups of an open restore.
+pub struct Importer {
+    pub(super) restorer: Restorer,
+    pub(super) id: u64,
+    pub(super) config: ShardConfig,
+    /// How many shards the dumped cluster had.
+    pub(super) dumped_shards: u32,
+}
+
+impl Importer {
+    /// Restores one file, unless every shard has all of it.
+    #[cfg(test)]
+    pub async fn take<P: super::Pieces>(
+        &self,
+        index: u32,
+        file: &ManifestFile,
+        open: impl FnOnce() -> P,
+    ) -> Result<(), RestoreError> {
+        match super::repartition::Repartitioner::begin(self, index, file).await? {
+            Some(repartitioner) => repartitioner.take(open()).await,
+            None => Ok(()),
+        }
+    }
+
+    /// How many shards this cluster has.
+    pub(super) fn shards(&self) -> u32 {
+        u32::try_from(self.config.shards.len()).expect("at most 16384")
+    }
+
+    /// The shards here that a file's rows go to.
+    pub(super) fn heirs(&self, file: &ManifestFile) -> impl Iterator<Item = ShardId> + use<> {
+        heirs(ShardId(file.shard), self.dumped_shards, self.shards())
+    }
+
+    /// Commits a piece. Where this node leads it spares the network; whatever goes wrong there is found out the usual way.
+    pub(super) async fn rows(&self, gid: GroupId, encoded: Bytes) -> Result<(), RestoreError> {
+        if let Some(group) = self.restorer.replicas.shards(gid).filter(Group::is_leader)
+            && let Ok(command) = command_of(self.id, encoded.clone())
+            && let Ok(Ok(response)) = timeout(OWN_TIMEOUT, group.propose_rows(command)).await
+            && response.reply.is_some_and(|reply| reply.code() == Code::Ok)
+        {
+            return Ok(());
+        }
+        self.step(gid, Step::Rows(encoded)).await.map(drop)
+    }
+
+    pub(super) async fn place(
+        &self,
+        gid: GroupId,
+        file: u32,
+        shard: ShardId,
+    ) -> Result<StepResponse, RestoreError> {
+        self.step(gid, Step::Place(Place { file, shard: shard.get() })).await
+    }
+
+    // Tries again what may pass: every step may be repeated.
+    pub(super) async fn step(&self, gid: GroupId, step: Step) -> Result<StepResponse, RestoreError> {
+        let crc32c = if let Step::Rows(rows) = &step { crc32c::crc32c(rows) } else { 0 };
+        let request = StepRequest { gid: gid.get(), restore: self.id, step: Some(step), crc32c };
+        let (config, peers) = (ConfigNum(self.config.num), &self.restorer.peers);
+        let mut last = Failure(format!("group {gid} was not asked"));
+        for attempt in 1..=TRIES {
+            match peers.ask(gid, config, |peer| peer.restore(request.clone())).await {
+                Ok(answer) if answer.code() == Code::Ok => return Ok(answer),
+                Ok(answer) => {
+                    let said = format!("group {gid} answered {:?}: {}", answer.code(), answer.message);
+                    if matches!(answer.code(), Code::Invalid | Code::OutDated | Code::TooLarge) {
+                        return Err(RestoreError::Refused(said));
+                    }
+                    last = Failure(said);
+                }
+                Err(failure) => last = failure,
+            }
+            sleep(BACKOFF.delay_after(attempt, &*self.restorer.env.random)).await;
+        }
+        Err(last.into())
+    }
+}
+
+/// The command that an encoded piece is.
+pub fn command_of(restore: u64, encoded: Bytes) -> Result<Command, Reply> {
+    let rows = RestoreRows::decode(encoded);
+    let rows = rows.map_err(|error| Reply::refused(Code::Invalid, format!("rows: {error}")))?;
+    Ok(Command { kind: Some(command::Kind::RestoreRows(RestoreRows { restore, ..rows })) })
+}
+
+impl Asked for StepResponse {
+    fn parts(&self) -> (Code, Option<&Hint>, &str) {
+        (self.code(), self.hint.as_ref(), &self.message)
+    }
+
+    // A leader that is not ready has the last word: the others only know who leads.
+    fn wrong_place(&self) -> bool {
+        self.code() == Code::WrongLeader
+    }
+}

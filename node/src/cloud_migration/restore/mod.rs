@@ -1,0 +1,149 @@
+//! Restores a dump into an empty cluster, which may have any number of groups and shards.
+//!
+//! ```text
+//!   check the manifest --> open in the controller --> open in every group
+//!      --> import the files, several at a time --> count and compare
+//!      --> publish in the controller --> every group serves
+//!                       \--> or abandon: every group is empty again
+//! ```
+//!
+//! The id of a restore is derived from the manifest, and each shard records which batches of which file it has
+//! imported. Repeating a restore, on any node, therefore resumes it. Nothing is served until every file has been
+//! verified and the cluster's contents match the manifest; then one controller command publishes all of it. A
+//! corrupt dump, or a cluster that is not empty, abandons the restore.
+//!
+//! Unlike a migration, a restore has no owner. If the node that drives it fails, the operator repeats or
+//! abandons it.
+//!
+//! * `service`: the gRPC service. `driver` runs one restore and streams its progress.
+//! * `protocol`: opening, verifying, publishing and abandoning.
+//! * `readers`: delegates large files to the leaders of the groups that import them.
+//! * `repartition` splits a file into batches by shard, and `importer` commits those batches.
+
+mod driver;
+mod importer;
+mod protocol;
+mod readers;
+mod repartition;
+mod service;
+
+use std::time::Duration;
+
+use flotilla_dump::DumpError;
+use flotilla_env::{Backoff, Environment};
+use flotilla_objstore::{BackupError, Incoming, Piece};
+
+use crate::cloud_migration::job_client::{JobClient, JobRpcError};
+use crate::cloud_migration::jobs::Jobs;
+use crate::controller::topology::Topology;
+use crate::replica::Replicas;
+use crate::replica::peers::Peers;
+use crate::replica::reconciler::Failure;
+
+#[cfg(test)]
+pub use protocol::Restore;
+pub use service::RestoreHandler;
+
+/// How often a step is attempted. Leaders change, and some steps wait for the disk.
+const TRIES: u32 = 12;
+/// The delays between those attempts.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(64), Duration::from_millis(2048));
+
+/// Drives restores on this node, and reads files for restores that other nodes drive. Cheap to clone.
+#[derive(Clone)]
+pub struct Restorer {
+    pub env: Environment,
+    pub replicas: Replicas,
+    pub topology: Topology,
+    pub peers: Peers,
+    pub jobs: Jobs,
+    pub job_client: JobClient,
+    /// The address that this node advertises.
+    pub address: String,
+    /// The size from which a batch is replicated as an SST.
+    pub bulk_bytes_min: usize,
+}
+
+/// Why a restore did not come to its end.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// The dump cannot be read, or is not what its manifest says.
+    #[error(transparent)]
+    Dump(#[from] BackupError),
+    /// A group or the controller says no: the cluster is not empty, or not as the restore found it.
+    #[error("{0}")]
+    Refused(String),
+    /// A group does not answer.
+    #[error(transparent)]
+    Group(#[from] Failure),
+    /// The cluster holds something else than the dump.
+    #[error("the cluster holds {found} after the restore, the dump {expected}: it is not published")]
+    Differs {
+        /// What the manifest says.
+        expected: String,
+        /// What was counted.
+        found: String,
+    },
+    /// One of the others, which may pass or be mended: what has been taken so far is kept.
+    #[error(
+        "{0}; the restore stays open and the cluster serves nothing: ask for the same again, which goes on where this broke off, or \
+         give it up with `flotilla migration restore --abandon`"
+    )]
+    LeftOpen(Box<Self>),
+}
+
+impl RestoreError {
+    /// A word for programs.
+    pub fn code(&self) -> &'static str {
+        match self {
+            Self::Dump(error) => error.code(),
+            Self::Refused(_) => "restore_refused",
+            Self::Group(_) => "group_unreachable",
+            Self::Differs { .. } => "restore_differs",
+            Self::LeftOpen(error) => error.code(),
+        }
+    }
+
+    /// Whether the same may go well later, without anything being changed.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Dump(error) => error.is_retryable(),
+            Self::Group(_) => true,
+            Self::Refused(_) | Self::Differs { .. } => false,
+            Self::LeftOpen(error) => error.is_retryable(),
+        }
+    }
+
+    /// Whether the same restore can never come to its end here: then it is given up at once.
+    pub fn is_hopeless(&self) -> bool {
+        match self {
+            Self::Dump(BackupError::Dump(DumpError::Newer { .. })) => true,
+            Self::Dump(error) => error.is_verdict(),
+            Self::Refused(_) | Self::Differs { .. } => true,
+            Self::Group(_) | Self::LeftOpen(_) => false,
+        }
+    }
+}
+
+impl From<JobRpcError> for RestoreError {
+    fn from(error: JobRpcError) -> Self {
+        match error {
+            JobRpcError::Refused { message, .. } => Self::Refused(message),
+            JobRpcError::Unreachable(why) => {
+                Self::Group(Failure(format!("the controller does not answer: {why}")))
+            }
+        }
+    }
+}
+
+/// Where the pieces of a file come from.
+pub trait Pieces: Send {
+    /// The next one; none after the last.
+    fn next(&mut self) -> impl Future<Output = Result<Option<Piece>, BackupError>> + Send;
+}
+
+impl Pieces for Incoming {
+    async fn next(&mut self) -> Result<Option<Piece>, BackupError> {
+        Self::next(self).await
+    }
+}

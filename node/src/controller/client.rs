@@ -1,0 +1,236 @@
+//! The node's client for `ShardCtrlerService`. Commands go to the leader, and stale reads to any replica.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_env::Environment;
+use flotilla_env::leader::{Miss, find_leader};
+use flotilla_env::net::{ConnectionClass, GrpcService};
+use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
+use flotilla_proto::ctrl_v1::{
+    AdminResponse, Beat, BeatRequest, Directory, GetCareRequest, HandOverRequest, HandOverResponse, Leader,
+    Placed, PlacedRequest, QueryRequest, QueryResponse, Register, RegisterRequest, Report,
+    ReportLoadsRequest, ReportRequest, Response, ShardConfig, WatchConfigRequest, WatchConfigResponse,
+};
+use flotilla_proto::identity::stamp;
+use flotilla_types::limits::MESSAGE_BYTES_MAX;
+use flotilla_types::{ClusterId, ConfigNum, NodeId};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+use tonic::{Status, Streaming};
+
+use crate::controller::topology::Topology;
+
+/// How long one attempt may take.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A client of the controller; cheap to clone.
+#[derive(Clone)]
+pub struct ControllerClient {
+    env: Environment,
+    topology: Topology,
+    seeds: Arc<Vec<String>>,
+    leader: Arc<Mutex<Option<String>>>,
+    cluster: ClusterId,
+}
+
+type Grpc = ShardCtrlerServiceClient<GrpcService>;
+
+impl ControllerClient {
+    /// A client that starts with the addresses it was configured with.
+    pub fn new(
+        env: Environment,
+        topology: Topology,
+        controllers: &[(NodeId, String)],
+        cluster: ClusterId,
+    ) -> Self {
+        let seeds = Arc::new(controllers.iter().map(|(_, address)| address.clone()).collect());
+        Self { env, topology, seeds, leader: Arc::default(), cluster }
+    }
+
+    /// The address of whoever last answered as the leader.
+    pub fn leader(&self) -> Option<String> {
+        self.leader.lock().clone()
+    }
+
+    /// Where controllers may be, most likely first: the last leader, the directory's, the configured ones.
+    pub fn addresses(&self) -> Vec<String> {
+        let known = self.topology.now();
+        let group = known.directory.group(0);
+        let replicas = group.into_iter().flat_map(|group| &group.replicas);
+        let listed = replicas.filter_map(|replica| known.address(NodeId(replica.node)).map(str::to_owned));
+        let mut addresses: Vec<String> = self.leader().into_iter().collect();
+        for address in listed.chain(self.seeds.iter().cloned()) {
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
+        addresses
+    }
+
+    /// Tells the controller that this node is there. `Err` is a passing failure; a refusal is a response.
+    pub async fn register(&self, register: &Register) -> Result<Response, Status> {
+        self.admin(|mut grpc, cluster| {
+            let request = RegisterRequest { register: Some(register.clone()) };
+            async move { grpc.register(stamp(request, Some(cluster))).await }
+        })
+        .await
+    }
+
+    /// Tells the controller what a group settled.
+    pub async fn report(&self, report: Report) -> Result<Response, Status> {
+        self.admin(|mut grpc, cluster| {
+            let request = ReportRequest { report: Some(report) };
+            async move { grpc.report(stamp(request, Some(cluster))).await }
+        })
+        .await
+    }
+
+    /// Tells the controller that a group's members are what the directory says.
+    pub async fn placed(&self, placed: &Placed) -> Result<Response, Status> {
+        self.admin(|mut grpc, cluster| {
+            let request = PlacedRequest { placed: Some(placed.clone()) };
+            async move { grpc.placed(stamp(request, Some(cluster))).await }
+        })
+        .await
+    }
+
+    /// Tells the controller's leader, wherever it is, that this node is alive.
+    pub async fn beat(&self, beat: &Beat) -> Result<(), Status> {
+        self.call_leader(|mut grpc, cluster| async move {
+            let request = BeatRequest { beat: Some(beat.clone()) };
+            let response = grpc.beat(stamp(request, Some(cluster))).await?.into_inner();
+            Ok(response.leader.map_or(Ok(()), Err))
+        })
+        .await
+    }
+
+    /// Asks the node at an address to hand over a group that it leads.
+    pub async fn hand_over(
+        &self,
+        address: &str,
+        request: HandOverRequest,
+    ) -> Result<HandOverResponse, Status> {
+        let mut grpc = self.grpc(address)?;
+        within(grpc.hand_over(stamp(request, Some(self.cluster)))).await.map(tonic::Response::into_inner)
+    }
+
+    /// Asks any node something that costs nothing, to see that it answers.
+    pub async fn call(&self, address: &str) -> Result<(), Status> {
+        let mut grpc = self.grpc(address)?;
+        within(grpc.get_care(stamp(GetCareRequest {}, Some(self.cluster)))).await.map(drop)
+    }
+
+    /// Tells the controller's leader what a group's shards hold and do.
+    pub async fn report_loads(&self, request: &ReportLoadsRequest) -> Result<(), Status> {
+        self.call_leader(|mut grpc, cluster| async move {
+            let response = grpc.report_loads(stamp(request.clone(), Some(cluster))).await?.into_inner();
+            Ok(response.leader.map_or(Ok(()), Err))
+        })
+        .await
+    }
+
+    /// A configuration by number, from any controller replica that has it, with a directory that is at least as new.
+    /// `None`: nobody has it (yet).
+    pub async fn config(&self, num: ConfigNum) -> Result<Option<(ShardConfig, Directory)>, Status> {
+        let mut last = Ok(None);
+        let request = |directory| QueryRequest { num: Some(num.get()), directory, stale: true };
+        for address in self.addresses() {
+            // Most polls find nothing yet, and a directory can be large: it is asked for only where there is something.
+            let answer = match self.query_at(&address, request(false)).await {
+                Ok(QueryResponse { config: Some(_), .. }) => self.query_at(&address, request(true)).await,
+                answer => answer,
+            };
+            match answer {
+                Ok(QueryResponse { config: Some(config), directory: Some(directory), .. }) => {
+                    return Ok(Some((config, directory)));
+                }
+                Ok(_) => last = Ok(None),
+                Err(status) if last.is_ok() => last = Err(status),
+                Err(_) => {}
+            }
+        }
+        last
+    }
+
+    /// What one controller replica has applied.
+    pub async fn query_at(&self, address: &str, request: QueryRequest) -> Result<QueryResponse, Status> {
+        let mut grpc = self.grpc(address)?;
+        let response = within(grpc.query(stamp(request, Some(self.cluster)))).await?;
+        Ok(response.into_inner())
+    }
+
+    /// Opens a watch at one address.
+    pub async fn watch_at(
+        &self,
+        address: &str,
+        request: WatchConfigRequest,
+    ) -> Result<Streaming<WatchConfigResponse>, Status> {
+        let mut grpc = self.grpc(address)?;
+        let response = within(grpc.watch_config(stamp(request, Some(self.cluster)))).await?;
+        Ok(response.into_inner())
+    }
+
+    fn grpc(&self, address: &str) -> Result<Grpc, Status> {
+        let service = self.env.network.connect(address, ConnectionClass::Client);
+        let service = service.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Grpc::new(service)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// Sends a command to the leader of the controller.
+    async fn admin<F, Fut>(&self, call: F) -> Result<Response, Status>
+    where
+        F: Fn(Grpc, ClusterId) -> Fut,
+        Fut: Future<Output = Result<tonic::Response<AdminResponse>, Status>>,
+    {
+        let result = self.call_leader(|grpc, cluster| {
+            let response = call(grpc, cluster);
+            async move {
+                match response.await?.into_inner() {
+                    AdminResponse { response: Some(response), .. } => Ok(Ok(response)),
+                    AdminResponse { leader: Some(leader), .. } => Ok(Err(leader)),
+                    _ => Err(Status::internal("the controller sent neither a response nor a redirect")),
+                }
+            }
+        });
+        result.await.inspect_err(|_| *self.leader.lock() = None)
+    }
+
+    /// Finds the leader and remembers its address. `call` returns the answer, or the redirect of a follower.
+    async fn call_leader<T, F, Fut>(&self, call: F) -> Result<T, Status>
+    where
+        F: Fn(Grpc, ClusterId) -> Fut,
+        Fut: Future<Output = Result<Result<T, Leader>, Status>>,
+    {
+        let call = &call;
+        let failed = |status| Miss::new(Some(status));
+        let attempt = |address: String| async move {
+            let grpc = self.grpc(&address).map_err(failed)?;
+            let answer = within(call(grpc, self.cluster)).await.map_err(failed)?;
+            answer.map_err(|leader| Miss::redirect(None, &leader.address))
+        };
+        let (address, answer) = find_leader(self.addresses(), attempt).await.map_err(summarize)?;
+        *self.leader.lock() = Some(address);
+        Ok(answer)
+    }
+}
+
+/// Picks the error to report from those of all attempts. `None` stands for a redirect.
+fn summarize(errors: Vec<Option<Status>>) -> Status {
+    let none_known = Status::unavailable("no controller address is known");
+    errors.into_iter().fold(none_known, |last, error| match error {
+        None => Status::unavailable("the controller has no leader yet"),
+        // "Wrong cluster" tells the operator more than a controller that is down.
+        Some(_) if last.code() == tonic::Code::FailedPrecondition => last,
+        Some(status) => status,
+    })
+}
+
+async fn within<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    match timeout(ATTEMPT_TIMEOUT, call).await {
+        Ok(result) => result,
+        Err(_) => Err(Status::deadline_exceeded("no answer within 2 s")),
+    }
+}

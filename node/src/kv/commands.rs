@@ -1,0 +1,201 @@
+//! Routes a client's command to the local replica of its group, and retries it while a new leader or an
+//! incoming shard is only moments away.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_env::failpoints::Failpoints;
+use flotilla_proto::kv_v1::op::Kind as OpKind;
+use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Op, Reply, WriteId};
+use flotilla_raft_store::Group;
+use flotilla_shardkv::ShardKv;
+use flotilla_types::{GroupId, NodeId, ShardId, shard_of_key};
+use tokio::time::{Instant, timeout_at};
+
+use super::parked::{ParkState, ParkedRequests};
+use super::reply::{invalid, timed_out, wrong_leader};
+use super::test_hooks::TestHooks;
+use crate::controller::topology::Topology;
+use crate::replica::Replicas;
+use crate::scheduler::load::Loads;
+use crate::shard_move::{Cutovers, WriteThrottle};
+
+/// The timeout of a request that does not set one.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
+/// The longest timeout that a request may set.
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// Executes clients' commands on this node's replicas. Cheap to clone.
+#[derive(Clone)]
+pub struct Commands {
+    node: NodeId,
+    replicas: Replicas,
+    topology: Topology,
+    parked: ParkedRequests,
+    pub(super) loads: Loads,
+    pub(super) throttle: WriteThrottle,
+    pub(super) cutovers: Cutovers,
+    pub(super) hooks: TestHooks,
+}
+
+/// A valid command whose group has a replica on this node.
+pub(super) struct Routed {
+    /// Identifies the command on its stream.
+    pub tag: u64,
+    pub group: Group<ShardKv>,
+    pub shard: ShardId,
+    pub id: Option<WriteId>,
+    pub op: Op,
+    pub consistency: Consistency,
+    pub timeout_ms: u32,
+    pub deadline: Instant,
+    /// The reply to the current attempt of a write, once it is known.
+    pub reply: Option<Reply>,
+    /// For [`TestHooks`] only: the key's version before the current attempt.
+    pub version_before: Option<u64>,
+}
+
+impl Routed {
+    pub fn gid(&self) -> GroupId {
+        self.group.id().gid
+    }
+
+    /// Takes the reply to the current attempt. Without one, the outcome is unknown.
+    pub fn take_reply(&mut self) -> Reply {
+        self.reply.take().unwrap_or_else(|| timed_out(self.gid()))
+    }
+
+    fn is_write(&self) -> bool {
+        !matches!(self.op.kind, Some(OpKind::Get(_)))
+    }
+}
+
+impl Commands {
+    pub fn new(
+        node: NodeId,
+        replicas: Replicas,
+        topology: Topology,
+        loads: Loads,
+        throttle: WriteThrottle,
+        cutovers: Cutovers,
+        faults: Failpoints,
+    ) -> Self {
+        let (parked, hooks) = (ParkedRequests::default(), TestHooks { node, faults });
+        Self { node, replicas, topology, parked, loads, throttle, cutovers, hooks }
+    }
+
+    /// Executes one command.
+    pub async fn command(&self, request: CommandRequest) -> Reply {
+        let mut routed = match self.route(0, request) {
+            Ok(routed) => routed,
+            Err(refusal) => return refusal,
+        };
+        self.execute(&mut routed).await
+    }
+
+    /// Validates a command, finds its replica and shard, and counts it towards the shard's load.
+    pub(super) fn route(&self, tag: u64, request: CommandRequest) -> Result<Routed, Reply> {
+        let consistency = request.consistency();
+        let CommandRequest { gid, id, op, timeout_ms, .. } = request;
+        let gid = GroupId(gid);
+        let group = self.group(gid)?;
+        let no_key = || invalid(gid, "the operation names no key");
+        let op = op.ok_or_else(no_key)?;
+        let key = routing_key(&op).ok_or_else(no_key)?;
+        if is_nested(&op) {
+            return Err(invalid(gid, "a batch inside a batch: put its operations into the outer one"));
+        }
+        let shard = match self.topology.shard_count() {
+            0 => return Err(self.not_hosted(gid)),
+            shards => shard_of_key(key, shards),
+        };
+        let (deadline, reply, version_before) = (deadline(timeout_ms), None, None);
+        let routed =
+            Routed { tag, group, shard, id, op, consistency, timeout_ms, deadline, reply, version_before };
+        self.loads.count(shard, routed.is_write());
+        Ok(routed)
+    }
+
+    /// Executes a routed command on its own, until it has a final reply or its deadline passes.
+    pub(super) async fn execute(&self, routed: &mut Routed) -> Reply {
+        let gid = routed.gid();
+        let reply = timeout_at(routed.deadline, self.attempts(routed)).await;
+        self.hooks.replied(reply.unwrap_or_else(|_| timed_out(gid)))
+    }
+
+    /// Returns the local replica of a group, or the redirect for a client that asked the wrong node.
+    pub(super) fn group(&self, gid: GroupId) -> Result<Group<ShardKv>, Reply> {
+        self.replicas.shards(gid).ok_or_else(|| self.not_hosted(gid))
+    }
+
+    fn not_hosted(&self, gid: GroupId) -> Reply {
+        if let Some(leader) = self.replicas.last_leader(gid) {
+            return wrong_leader(gid, Some(leader));
+        }
+        let message = format!("node {} hosts no replica of group {gid}: ask the group's nodes", self.node);
+        Reply { gid: gid.get(), ..Reply::refused(Code::WrongLeader, message) }
+    }
+
+    async fn attempts(&self, routed: &mut Routed) -> Reply {
+        let (gid, shard, writes) = (routed.gid(), routed.shard, routed.is_write());
+        if writes {
+            self.throttle.wait(gid, shard, routed.deadline).await;
+        }
+        let mut state = ParkState::default();
+        loop {
+            let reply = if let Some(OpKind::Get(get)) = &routed.op.kind {
+                self.get(&routed.group, shard, &get.key, routed.consistency).await
+            } else {
+                self.write(std::slice::from_mut(routed)).await;
+                routed.take_reply()
+            };
+            if !is_transient(&reply) || Instant::now() >= routed.deadline {
+                return reply;
+            }
+            let group = &routed.group;
+            let retry = match reply.code() {
+                Code::WrongLeader => match group.successor() {
+                    Some(next) => return wrong_leader(gid, Some(next)),
+                    None => self.parked.leader_changed(group, &mut state).await,
+                },
+                _ => self.parked.arrived(group, shard, &self.cutovers, writes, &mut state).await,
+            };
+            if !retry {
+                return reply;
+            }
+        }
+    }
+}
+
+/// Whether a leader election or a cutover may turn this refusal into a success. Nothing was applied.
+pub(super) fn is_transient(reply: &Reply) -> bool {
+    matches!(reply.code(), Code::WrongGroup | Code::NotReady | Code::WrongLeader)
+}
+
+/// Returns the deadline of a request that arrives now. A `timeout_ms` of 0 selects the default.
+pub(super) fn deadline(timeout_ms: u32) -> Instant {
+    let asked = Duration::from_millis(timeout_ms.into());
+    Instant::now() + if asked.is_zero() { TIMEOUT_DEFAULT } else { asked.min(TIMEOUT_MAX) }
+}
+
+/// Returns the key that decides an operation's shard. For a batch it is the first operation's key.
+pub(super) fn routing_key(op: &Op) -> Option<&Bytes> {
+    match op.kind.as_ref()? {
+        OpKind::Get(get) => Some(&get.key),
+        OpKind::Put(put) => Some(&put.key),
+        OpKind::Append(append) => Some(&append.key),
+        OpKind::Delete(delete) => Some(&delete.key),
+        OpKind::CompareAndSet(cas) => Some(&cas.key),
+        OpKind::Batch(batch) => batch.ops.first().filter(|op| !is_batch(op)).and_then(routing_key),
+    }
+}
+
+fn is_batch(op: &Op) -> bool {
+    matches!(op.kind, Some(OpKind::Batch(_)))
+}
+
+// A command is nested more deeply in the log than on the wire, so a nested batch might be committed and then
+// exceed the decoder's recursion limit. It must be rejected before it is proposed.
+fn is_nested(op: &Op) -> bool {
+    matches!(&op.kind, Some(OpKind::Batch(batch)) if batch.ops.iter().any(is_batch))
+}

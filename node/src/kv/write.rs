@@ -1,0 +1,169 @@
+//! The write path. [`Commands::write`] proposes a batch of writes, and a single write is a batch of one.
+//!
+//! A stream batches the writes that arrive together, so that they share one timer, one slot in the proposal
+//! queue and one response channel. Per write, those cost the leader almost as much as applying it.
+
+use std::collections::BTreeMap;
+
+use flotilla_proto::kv_v1::op::Kind as OpKind;
+use flotilla_proto::kv_v1::{Code, Command, Reply, ShardPhase, TaggedReply, command};
+use flotilla_shardkv::ShardKv;
+use flotilla_shardkv::api::{Answer, Query};
+use flotilla_types::GroupId;
+use tokio::time::{Instant, timeout_at};
+
+use super::commands::{Commands, Routed, is_transient, routing_key};
+use super::reply::{applied_reply, propose_refusal};
+
+/// Writes may share a batch if they go to the same group and their timeouts are within a factor of two.
+type BatchKey = (GroupId, Option<u32>);
+
+/// The result of the one attempt that a batch gets.
+pub(super) struct BatchOutcome {
+    /// The final replies.
+    pub replies: Vec<TaggedReply>,
+    /// The writes that were not applied and must be retried individually, so that they delay no others.
+    pub retries: Vec<Routed>,
+}
+
+impl Commands {
+    /// Returns the key of the batch that a command may join, or `None` if it must run on its own.
+    pub(super) fn batch_key(&self, routed: &Routed) -> Option<BatchKey> {
+        let key = batch_key(routed.gid(), routed.op.kind.as_ref()?, routed.timeout_ms)?;
+        (!self.throttle.holds(routed.gid(), routed.shard)).then_some(key)
+    }
+
+    /// Attempts a batch of writes with the same [`BatchKey`] once.
+    pub(super) async fn execute_batch(&self, mut batch: Vec<Routed>) -> BatchOutcome {
+        if let Some(deadline) = batch.iter().map(|routed| routed.deadline).max() {
+            // After a timeout the proposed writes have no reply, which `take_reply` reports.
+            let _ = timeout_at(deadline, self.write(&mut batch)).await;
+        }
+        let mut outcome = BatchOutcome { replies: Vec::with_capacity(batch.len()), retries: Vec::new() };
+        for mut routed in batch {
+            let reply = routed.take_reply();
+            // The batch may be too large for one log entry although each of its writes fits.
+            let retry = is_transient(&reply) || reply.code() == Code::TooLarge;
+            if retry && Instant::now() < routed.deadline {
+                outcome.retries.push(routed);
+            } else {
+                outcome.replies.push(TaggedReply { tag: routed.tag, reply: Some(self.hooks.replied(reply)) });
+            }
+        }
+        outcome
+    }
+
+    /// Proposes writes to one group as one proposal, and stores each reply in its write.
+    pub(super) async fn write(&self, writes: &mut [Routed]) {
+        let Some(group) = writes.first().map(|routed| routed.group.clone()) else { return };
+        let (gid, now_ms) = (group.id().gid, group.stamp().await);
+        let mut commands = Vec::with_capacity(writes.len());
+        let machine = group.machine();
+        for routed in writes.iter_mut() {
+            let (shard, op) = (routed.shard.get(), Some(routed.op.clone()));
+            let write = command::Write { shard, id: routed.id, op, now_ms };
+            routed.reply = self.cutover_refusal(&machine, routed);
+            routed.reply = routed.reply.take().or_else(|| freeze_refusal(&machine, routed, &write));
+            self.hooks.before_propose(routed);
+            if routed.reply.is_none() {
+                commands.push(Command { kind: Some(command::Kind::Write(write)) });
+            }
+        }
+        drop(machine);
+        if commands.is_empty() {
+            return;
+        }
+        let proposed = writes.iter_mut().filter(|routed| routed.reply.is_none());
+        match group.propose_many(commands).await {
+            Ok(responses) => {
+                for (routed, response) in proposed.zip(responses) {
+                    let reply = applied_reply(gid, Ok(response));
+                    self.hooks.applied(routed, &reply);
+                    routed.reply = Some(reply);
+                }
+            }
+            Err(error) => {
+                let refusal = propose_refusal(gid, error);
+                proposed.for_each(|routed| routed.reply = Some(refusal.clone()));
+            }
+        }
+    }
+
+    /// During a cutover, rejects a write from the applied state to save a Raft round trip.
+    ///
+    /// The write is proposed anyway if the shard's final chunk is already queued, because it will be applied
+    /// after that chunk; or if this replica's leadership is uncertain, because its state may be stale.
+    fn cutover_refusal(&self, machine: &ShardKv, routed: &Routed) -> Option<Reply> {
+        let (group, shard) = (&routed.group, routed.shard);
+        let moving = matches!(machine.phase(shard), ShardPhase::Pulling | ShardPhase::Sealed);
+        if !moving || self.cutovers.has(routed.gid(), shard) {
+            return None;
+        }
+        let leads = group.is_leader() && group.leader().is_some();
+        let key = routing_key(&routed.op).filter(|_| leads)?.clone();
+        match group.read_local(Query::Get { shard, key, now_ms: 0 }) {
+            Ok(Answer::Reply(reply)) if !reply.is_outcome() => Some(reply),
+            _ => None,
+        }
+    }
+}
+
+/// Rejects a write to a frozen group without proposing it. Only the leader does so: a follower may not have
+/// applied the thaw yet, and redirects to the leader as usual.
+fn freeze_refusal(machine: &ShardKv, routed: &Routed, write: &command::Write) -> Option<Reply> {
+    if !machine.is_frozen() || !routed.group.is_leader() {
+        return None;
+    }
+    match routed.group.read_local(Query::RefusalAhead(write.clone())) {
+        Ok(Answer::Reply(refusal)) => Some(refusal),
+        _ => None,
+    }
+}
+
+// An atomic batch may contain reads, whose large replies the stream must be able to send one at a time.
+fn batch_key(gid: GroupId, op: &OpKind, timeout_ms: u32) -> Option<BatchKey> {
+    match op {
+        OpKind::Get(_) | OpKind::Batch(_) => None,
+        OpKind::Put(_) | OpKind::Append(_) | OpKind::Delete(_) | OpKind::CompareAndSet(_) => {
+            Some((gid, timeout_ms.checked_ilog2()))
+        }
+    }
+}
+
+/// Returns the batches of two or more items with the same key, and passes every other item to `single`.
+pub(super) fn into_batches<T>(
+    items: impl Iterator<Item = T>,
+    key: impl Fn(&T) -> Option<BatchKey>,
+    mut single: impl FnMut(T),
+) -> Vec<Vec<T>> {
+    let mut by_key = BTreeMap::<_, Vec<_>>::new();
+    for item in items {
+        match key(&item) {
+            Some(key) => by_key.entry(key).or_default().push(item),
+            None => single(item),
+        }
+    }
+    let (batches, singles) = by_key.into_values().partition::<Vec<_>, _>(|batch| batch.len() > 1);
+    singles.into_iter().flatten().for_each(single);
+    batches
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proto::kv_v1::{Get, Put};
+
+    use super::*;
+
+    #[test]
+    fn writes_to_one_group_with_similar_timeouts_share_a_batch() {
+        let (put, get) = (OpKind::Put(Put::default()), OpKind::Get(Get::default()));
+        let arrived = [(7, &put, 1800), (7, &get, 1800), (7, &put, 1799), (8, &put, 1800), (7, &put, 100)];
+        let key = |index: &usize| {
+            let (gid, op, timeout_ms) = arrived[*index];
+            batch_key(GroupId(gid), op, timeout_ms)
+        };
+        let mut singles = Vec::new();
+        assert_eq!(into_batches(0..arrived.len(), key, |index| singles.push(index)), [[0, 2]]);
+        assert_eq!(singles, [1, 4, 3]);
+    }
+}

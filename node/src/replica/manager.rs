@@ -1,0 +1,384 @@
+//! Opens and removes this node's replicas to match the directory.
+//!
+//! At startup the manager opens every replica on the disk. Afterwards it creates a replica when the directory
+//! places one here, reopens one that stopped, and destroys one that left its group.
+//!
+//! A replica is only opened if the directory, or this node's own log, names this disk. A wiped node has a new disk
+//! id, so it never starts an old replica under its old identity.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use flotilla_env::Environment;
+use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, Replica};
+use flotilla_raft_store::{
+    Group, GroupLimits, GroupOptions, Peer, RaftServer, RaftTimings, ReplicaId, Store, StoreError,
+};
+use flotilla_shardctrler::ShardCtrler;
+use flotilla_shardkv::ShardKv;
+use flotilla_types::{ConfigNum, DiskId, GroupId, MemberId, NodeId, StateMachine};
+use futures::future::BoxFuture;
+use tokio::time::timeout;
+use tracing::{error, info, warn};
+
+use super::reconciler::{ActionExecutor, Failure, reconcile};
+use super::{Hosted, Replicas, Running, membership};
+use crate::controller::client::ControllerClient;
+use crate::controller::topology::{Topology, TopologySnapshot};
+use crate::error::error_chain;
+use crate::options::{NodeIdentity, Settings};
+
+/// How long to wait for news of the directory before looking again at what could not be opened.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Creates the executor for the actions of a shard group's replica.
+pub type ExecutorFactory = Box<dyn Fn(Group<ShardKv>) -> Arc<dyn ActionExecutor<ShardKv>> + Send + Sync>;
+/// Creates the task that runs beside a controller replica for as long as that replica is open.
+pub type ControllerTask = Box<dyn Fn(Group<ShardCtrler>) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// Opens replicas, starts their tasks, and enters them in [`Replicas`].
+pub struct ReplicaManager {
+    pub identity: NodeIdentity,
+    pub settings: Settings,
+    pub env: Environment,
+    pub store: Arc<Store>,
+    pub raft: RaftServer,
+    pub replicas: Replicas,
+    pub topology: Topology,
+    pub controller: ControllerClient,
+    pub executor: ExecutorFactory,
+    pub controller_task: ControllerTask,
+}
+
+impl ReplicaManager {
+    /// Opens every replica that this disk holds.
+    pub async fn open_known(&self) -> Result<(), StoreError> {
+        for replica in self.store.replicas()? {
+            self.open(replica).await;
+        }
+        Ok(())
+    }
+
+    /// Opens an initial replica of the controller, and initialises its Raft group with `controllers`.
+    pub async fn bootstrap(&self, controllers: &[(NodeId, String)]) -> Result<(), StoreError> {
+        let member = MemberId(self.identity.node.get());
+        let replica = ReplicaId { gid: GroupId::CONTROLLER, incarnation: ConfigNum(0), member };
+        if self.replicas.controller().is_none() {
+            self.try_open(replica).await?;
+        }
+        let members = controllers
+            .iter()
+            .map(|(node, address)| (MemberId(node.get()), Peer { node: *node, address: address.clone() }));
+        if let Some(group) = self.replicas.controller() {
+            initialise(&group, members.collect()).await;
+        }
+        Ok(())
+    }
+
+    /// Follows the directory until the node stops.
+    pub async fn run(self) {
+        let mut known = self.topology.watch();
+        loop {
+            let now = known.borrow_and_update().clone();
+            self.sync(&now).await;
+            // What could not be opened is tried again now and then.
+            if matches!(timeout(RETRY_INTERVAL, known.changed()).await, Ok(Err(_))) {
+                return;
+            }
+        }
+    }
+
+    async fn sync(&self, known: &TopologySnapshot) {
+        let node = self.identity.node;
+        let disk = self.identity.disk;
+        let set = known.directory.settings.unwrap_or_default().snapshot_bytes_per_second;
+        let default = self.settings.snapshot_bytes_per_second;
+        self.store.throttle_snapshots(set.unwrap_or(default));
+        let nodes = known.directory.nodes.iter();
+        self.store.know_addresses(nodes.map(|record| (NodeId(record.node), record.address.clone())));
+        for (replica, hosted) in self.replicas.all() {
+            if hosted.has_stopped() && !hosted.is_corrupt() {
+                self.revive(replica).await;
+            }
+        }
+        let held = self.store.remains().unwrap_or_else(|error| {
+warn!(error = %error_chain(&error), "cannot list the replicas on disk: obsolete ones are removed later");
+BTreeSet::new()
+});
+        for record in &known.directory.groups {
+            let gone = record.state() == GroupState::TornDown;
+            for replica in self.given_up(&held, record, known) {
+                self.remove(replica).await;
+            }
+            for replica in own(record.going(), record, node, disk) {
+                if gone {
+                    self.remove(replica).await;
+                } else if self.is_closed(replica, record) {
+                    self.open(replica).await;
+                }
+            }
+            for replica in own_replicas(record, node, disk) {
+                if gone {
+                    self.remove(replica).await;
+                } else if !self.is_destroyed(replica) {
+                    self.host(replica, record, known).await;
+                }
+            }
+        }
+    }
+
+    /// Replicas of one life of a group that this disk holds and that have left it: the directory knows their ids, and names them
+    /// no more.
+    fn given_up(
+        &self,
+        held: &BTreeSet<ReplicaId>,
+        record: &GroupRecord,
+        known: &TopologySnapshot,
+    ) -> Vec<ReplicaId> {
+        let (node, disk) = (self.identity.node, self.identity.disk);
+        // A first controller's disk is bound when its node registers.
+        if record.replicas.iter().any(|replica| replica.node == node.get() && replica.disk == 0) {
+            return Vec::new();
+        }
+        let mut stays = own_replicas(record, node, disk);
+        stays.extend(own(record.going(), record, node, disk));
+        let same = |replica: &ReplicaId| {
+            (replica.gid.get(), replica.incarnation.get()) == (record.gid, record.incarnation)
+        };
+        let known_id = |replica: &ReplicaId| replica.member.get() < known.directory.member_next;
+        held.iter()
+            .copied()
+            .filter(same)
+            .filter(known_id)
+            .filter(|replica| !stays.contains(replica))
+            .collect()
+    }
+
+    // Whoever goes still votes until the members have changed, so it is opened again. Only a founder is made, if its node had not
+    // come to that: it votes from the first moment, and without it the others may have no majority to change the members.
+    fn is_closed(&self, replica: ReplicaId, record: &GroupRecord) -> bool {
+        let closed = !self.replicas.running.read().contains_key(&replica.gid);
+        let held = || self.store.replicas().is_ok_and(|held| held.contains(&replica));
+        closed && (held() || (founds(replica, record) && !self.is_destroyed(replica)))
+    }
+
+    // The directory that this node knows may be older than a removal, after a power cut, say.
+    fn is_destroyed(&self, replica: ReplicaId) -> bool {
+        // An error here would have a replica that works taken for stopped, for good.
+        if self.replicas.running.read().get(&replica.gid).is_some_and(|running| running.replica == replica) {
+            return false;
+        }
+        let destroyed = self.store.is_destroyed(replica);
+        destroyed.unwrap_or_else(|error| {
+            self.replicas.problem(replica.gid, error_chain(&error));
+            true
+        })
+    }
+
+    async fn host(&self, replica: ReplicaId, record: &GroupRecord, known: &TopologySnapshot) {
+        let present = self.replicas.running.read().get(&replica.gid).map(|running| running.replica);
+        match present {
+            Some(present) if present == replica => {}
+            // An earlier life of the group: its record says torn down, and it goes first.
+            Some(_) => return,
+            None => self.open(replica).await,
+        }
+        // Whoever replaces a founder is added by the others.
+        if record.initialised || !founds(replica, record) {
+            return;
+        }
+        let founders = peers(&record.founders, known);
+        if let Some(group) = self.replicas.shards(replica.gid)
+            && founders.len() == record.founders.len()
+        {
+            initialise(&group, founders).await;
+        }
+    }
+
+    // A failure of its disk stops a replica until it is opened again, from what it had made durable. A failure of the log
+    // stops all of them, and then the node is to be started again.
+    async fn revive(&self, replica: ReplicaId) {
+        if self.store.is_poisoned() {
+            return;
+        }
+        let Some(running) = self.replicas.running.write().remove(&replica.gid) else { return };
+        warn!(%replica, "replica is opened again");
+        running.stop().await;
+        self.open(replica).await;
+    }
+
+    async fn open(&self, replica: ReplicaId) {
+        if self.replicas.stopping.is_cancelled() {
+            return;
+        }
+        if let Err(error) = self.try_open(replica).await {
+            error!(%replica, error = %error_chain(&error), "replica not opened");
+            self.replicas.problem(replica.gid, error_chain(&error));
+        }
+    }
+
+    async fn try_open(&self, replica: ReplicaId) -> Result<(), StoreError> {
+        let hosted = if replica.gid == GroupId::CONTROLLER {
+            let group = self.start::<ShardCtrler>(replica, flotilla_shardctrler::Options::default()).await?;
+            let running = self.start_tasks(replica, &group, Arc::new(Idle), Hosted::Controller);
+            running.tasks.spawn((self.controller_task)(group));
+            running
+        } else {
+            let (ReplicaId { gid, incarnation, .. }, shards) = (replica, self.topology.shard_count());
+            if shards == 0 {
+                warn!(%replica, "replica waits: the number of shards is not known yet");
+                return Ok(());
+            }
+            let options =
+                flotilla_shardkv::Options { gid, incarnation, shards, limits: self.settings.kv_limits };
+            let group = self.start::<ShardKv>(replica, options).await?;
+            self.start_tasks(replica, &group, (self.executor)(group.clone()), Hosted::Shards)
+        };
+        info!(%replica, "replica opened");
+        self.replicas.running.write().insert(replica.gid, hosted);
+        Ok(())
+    }
+
+    async fn start<M: StateMachine>(
+        &self,
+        replica: ReplicaId,
+        machine: M::Options,
+    ) -> Result<Group<M>, StoreError> {
+        let options: GroupOptions<M> = group_options(&self.settings, replica, machine);
+        let group = Group::open(options, &self.store, &self.env).await?;
+        // Before it is watched: it may stop again at once.
+        self.replicas.clear_problem(replica.gid);
+        self.raft.register(&group);
+        Ok(group)
+    }
+
+    fn start_tasks<M: StateMachine>(
+        &self,
+        replica: ReplicaId,
+        group: &Group<M>,
+        executor: Arc<dyn ActionExecutor<M>>,
+        wrap: fn(Group<M>) -> Hosted,
+    ) -> Running {
+        let tasks = self.env.spawner.child();
+        tasks.spawn(reconcile(group.clone(), executor, self.env.clone()));
+        tasks.spawn(membership::reconcile(
+            group.clone(),
+            self.topology.clone(),
+            self.controller.clone(),
+            self.env.faults.clone(),
+        ));
+        let (all, watched) = (self.replicas.clone(), group.clone());
+        tasks.spawn(async move {
+            let reason = watched.stopped().await;
+            error!(%replica, reason, "replica stopped");
+            all.problem(replica.gid, reason);
+        });
+        let opening = self.replicas.openings.fetch_add(1, Ordering::Relaxed) + 1;
+        Running { replica, hosted: wrap(group.clone()), opening, tasks, raft: self.raft.clone() }
+    }
+
+    // Nobody needs this replica any more.
+    async fn remove(&self, replica: ReplicaId) {
+        let running = {
+            let mut all = self.replicas.running.write();
+            match all.get(&replica.gid) {
+                Some(running) if running.replica == replica => all.remove(&replica.gid),
+                _ => None,
+            }
+        };
+        if let Some(running) = running {
+            running.end().await;
+        }
+        if !self.store.remains().is_ok_and(|all| all.contains(&replica)) {
+            return;
+        }
+        match self.store.destroy_replica(replica).await {
+            Ok(()) => {
+                info!(%replica, "replica removed");
+                self.replicas.clear_problem(replica.gid);
+            }
+            Err(error) => warn!(%replica, error = %error_chain(&error), "replica not removed"),
+        }
+    }
+}
+
+async fn initialise<M: StateMachine>(group: &Group<M>, members: BTreeMap<MemberId, Peer>) {
+    if let Err(error) = group.initialize(members).await {
+        warn!(replica = %group.id(), %error, "group not initialised");
+    }
+}
+
+/// A group's options from the node's settings.
+fn group_options<M: StateMachine>(
+    settings: &Settings,
+    replica: ReplicaId,
+    machine: M::Options,
+) -> GroupOptions<M> {
+    let mut options = GroupOptions::new(replica, machine);
+    options.timings = RaftTimings {
+        heartbeat_ms: settings.heartbeat_ms,
+        election_ms_min: settings.election_min_ms,
+        election_ms_max: settings.election_max_ms,
+        linger_ms_max: settings.linger_ms,
+        ..RaftTimings::default()
+    };
+    // No more is kept than a snapshot would cover, so that small settings (in tests) mean what they say.
+    options.limits = GroupLimits {
+        snapshot_entries: settings.snapshot_log_entries,
+        snapshot_log_bytes: settings.snapshot_log_bytes,
+        bulk_bytes_min: settings.bulk_bytes_min,
+        keep_entries: GroupLimits::default().keep_entries.min(settings.snapshot_log_entries / 10),
+        ..GroupLimits::default()
+    };
+    options
+}
+
+/// The controller's machine has no I/O to do.
+struct Idle;
+
+impl ActionExecutor<ShardCtrler> for Idle {
+    fn execute(
+        &self,
+        action: <ShardCtrler as StateMachine>::Action,
+    ) -> BoxFuture<'static, Result<<ShardCtrler as StateMachine>::Outcome, Failure>> {
+        match action {}
+    }
+}
+
+/// The replicas of a group that belong on this very disk.
+fn own_replicas(record: &GroupRecord, node: NodeId, disk: DiskId) -> Vec<ReplicaId> {
+    own(&record.replicas, record, node, disk)
+}
+
+/// Those of some replicas.
+fn own(replicas: &[Replica], record: &GroupRecord, node: NodeId, disk: DiskId) -> Vec<ReplicaId> {
+    let own = replicas.iter().filter(|replica| replica.node == node.get() && replica.disk == disk.get());
+    own.map(|replica| ReplicaId {
+        gid: GroupId(record.gid),
+        incarnation: ConfigNum(record.incarnation),
+        member: MemberId(replica.member),
+    })
+    .collect()
+}
+
+/// Whether a replica is one of those that make its group.
+fn founds(replica: ReplicaId, record: &GroupRecord) -> bool {
+    record.founders.iter().any(|founder| founder.member == replica.member.get())
+}
+
+/// The members of a group as Raft should know them. A node without an address is left out.
+pub fn peers_of(record: &GroupRecord, known: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
+    peers(&record.replicas, known)
+}
+
+/// Some replicas as members.
+fn peers(replicas: &[Replica], known: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
+    let peer = |node: u64| {
+        let address = known.address(NodeId(node))?.to_owned();
+        Some(Peer { node: NodeId(node), address })
+    };
+    let members = replicas.iter();
+    members.filter_map(|replica| Some((MemberId(replica.member), peer(replica.node)?))).collect()
+}

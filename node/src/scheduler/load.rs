@@ -1,0 +1,235 @@
+//! Measures the request rate of each shard that this node leads, and reports it to the controller's leader.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use flotilla_proto::ctrl_v1::{ReportLoadsRequest, ShardLoad};
+use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
+use flotilla_raft_store::{ReplicaId, Store};
+use flotilla_shardkv::api::{Answer, Query};
+use flotilla_types::ShardId;
+use flotilla_types::limits::SHARDS_MAX;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+use crate::controller::client::ControllerClient;
+use crate::replica::{Hosted, Replicas};
+
+/// How often operations are taken into the averages.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A report is sent with every so many samples.
+const SAMPLES: u32 = 5;
+/// What is older than this counts for little.
+const MEMORY: Duration = Duration::from_secs(30);
+
+/// Counters and averages; cheap to clone.
+#[derive(Clone)]
+pub struct Loads(Arc<Inner>);
+
+struct Inner {
+    counts: Vec<Count>,
+    /// How many of them may be more than nothing: most clusters have a few shards.
+    used: AtomicUsize,
+    total: AtomicU64,
+    rates: Mutex<Vec<Rate>>,
+}
+
+/// Operations on one shard since the last sample.
+#[derive(Default)]
+struct Count {
+    reads: AtomicU64,
+    writes: AtomicU64,
+}
+
+/// Operations a second on one shard, on average.
+#[derive(Clone, Copy, Default)]
+struct Rate {
+    reads: f64,
+    writes: f64,
+    /// In the last sample.
+    latest_writes: f64,
+    /// How long it has been counted, in seconds; none: it is not led here.
+    age: Option<f64>,
+}
+
+impl Default for Loads {
+    fn default() -> Self {
+        let counts = (0..SHARDS_MAX).map(|_| Count::default()).collect();
+        let rates = Mutex::new(vec![Rate::default(); SHARDS_MAX as usize]);
+        Self(Arc::new(Inner { counts, used: AtomicUsize::new(0), total: AtomicU64::new(0), rates }))
+    }
+}
+
+impl Inner {
+    fn use_to(&self, end: usize) {
+        // Read first: each operation comes here.
+        if self.used.load(Ordering::Relaxed) < end {
+            self.used.fetch_max(end, Ordering::AcqRel);
+        }
+    }
+}
+
+impl Loads {
+    /// An operation on a shard arrived; a page of a scan is one that does not write.
+    pub fn count(&self, shard: ShardId, writes: bool) {
+        self.0.total.fetch_add(1, Ordering::Relaxed);
+        let shard = shard.get() as usize;
+        if let Some(count) = self.0.counts.get(shard) {
+            self.0.use_to(shard + 1);
+            let count = if writes { &count.writes } else { &count.reads };
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// How many operations have arrived on this node.
+    pub fn total(&self) -> u64 {
+        self.0.total.load(Ordering::Relaxed)
+    }
+
+    /// Takes what was counted in the time since the last sample into the averages.
+    pub fn sample(&self, time: Duration) {
+        let seconds = time.as_secs_f64().max(0.001);
+        let weight = 1.0 - (-seconds / MEMORY.as_secs_f64()).exp();
+        let mut rates = self.0.rates.lock();
+        for (rate, count) in rates.iter_mut().zip(&self.0.counts).take(self.0.used.load(Ordering::Acquire)) {
+            let [reads, writes] =
+                [&count.reads, &count.writes].map(|count| count.swap(0, Ordering::Relaxed) as f64 / seconds);
+            let age = rate.age.unwrap_or(0.0) + seconds;
+            rate.age = rate.age.map(|_| age);
+            // What was just begun is averaged over all of its time: it does not start from nothing.
+            let weight = weight.max(seconds / age);
+            rate.reads += (reads - rate.reads) * weight;
+            rate.writes += (writes - rate.writes) * weight;
+            rate.latest_writes = writes;
+        }
+    }
+
+    /// This node's leaders have these shards now. Those that are new are counted from here on, and the others no longer.
+    pub fn lead(&self, shards: &BTreeSet<u32>) {
+        self.0.use_to(shards.last().map_or(0, |last| *last as usize + 1));
+        let used = self.0.used.load(Ordering::Acquire);
+        for (rate, shard) in self.0.rates.lock().iter_mut().zip(0..).take(used) {
+            rate.age = shards.contains(&shard).then(|| rate.age.unwrap_or(0.0));
+        }
+    }
+
+    fn of(&self, shard: ShardId) -> Rate {
+        self.0.rates.lock().get(shard.get() as usize).copied().unwrap_or_default()
+    }
+
+    /// Operations a second, on average; none: it was not counted here for a whole sample yet.
+    pub fn rate(&self, shard: ShardId) -> Option<f64> {
+        let rate = self.of(shard);
+        rate.age.is_some_and(|age| age > 0.0).then_some(rate.reads + rate.writes)
+    }
+
+    /// Writes a second just now, or on average if that is more.
+    pub fn write_rate(&self, shard: ShardId) -> f64 {
+        let Rate { writes, latest_writes, .. } = self.of(shard);
+        latest_writes.max(writes)
+    }
+}
+
+/// Runs until the node stops.
+pub async fn report_loads(loads: Loads, replicas: Replicas, controller: ControllerClient, store: Arc<Store>) {
+    let mut before = Instant::now();
+    for turn in 1u32.. {
+        sleep_until(store.moment_in(SAMPLE_INTERVAL)).await;
+        loads.sample(before.elapsed());
+        before = Instant::now();
+        if turn % SAMPLES == 0 {
+            let led: Vec<(ReplicaId, Vec<ShardStatus>)> =
+                replicas.all().into_iter().filter_map(led).collect();
+            let reports: Vec<_> = led.iter().map(|(id, shards)| request(*id, shards, &loads)).collect();
+            loads.lead(&led.iter().flat_map(|(_, shards)| shards).map(|shard| shard.shard).collect());
+            for report in reports {
+                // Whoever does not hear it now hears the next one.
+                drop(controller.report_loads(&report).await);
+            }
+        }
+    }
+}
+
+/// The shards of a group that is led here.
+fn led((id, hosted): (ReplicaId, Hosted)) -> Option<(ReplicaId, Vec<ShardStatus>)> {
+    let Hosted::Shards(group) = hosted else { return None };
+    if !group.is_leader() {
+        return None;
+    }
+    let Ok(Answer::Status(status)) = group.read_local(Query::Status) else { return None };
+    let here = status.shards.into_iter().filter(|shard| shard.phase() != ShardPhase::Pulling);
+    Some((id, here.collect()))
+}
+
+/// A shard that came just now is left out: what it does is known by the next report.
+fn request(id: ReplicaId, shards: &[ShardStatus], loads: &Loads) -> ReportLoadsRequest {
+    let known = shards.iter().filter_map(|shard| Some((shard, loads.rate(ShardId(shard.shard))?)));
+    let shards = known.map(|(shard, rate)| ShardLoad {
+        shard: shard.shard,
+        bytes: shard.bytes,
+        milli_ops: (rate * 1000.0) as u64,
+    });
+    ReportLoadsRequest { gid: id.gid.get(), incarnation: id.incarnation.get(), shards: shards.collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn run(loads: &Loads, shard: ShardId, seconds: u32, per_second: u32) {
+        for _ in 0..seconds {
+            (0..per_second).for_each(|_| loads.count(shard, true));
+            loads.sample(SECOND);
+        }
+    }
+
+    fn near(rate: Option<f64>, wanted: f64, by: f64) {
+        assert!(rate.is_some_and(|rate| (rate - wanted).abs() < by), "{rate:?}, not {wanted}");
+    }
+
+    #[test]
+    fn averages_follow_the_rate_and_forget_it() {
+        let (loads, shard) = (Loads::default(), ShardId(3));
+        loads.lead(&[3, 4].into());
+        run(&loads, shard, 200, 500);
+        near(loads.rate(shard), 500.0, 5.0);
+        assert!((loads.write_rate(shard) - 500.0).abs() < 1.0);
+        assert_eq!((loads.rate(ShardId(4)), loads.total()), (Some(0.0), 100_000));
+        run(&loads, shard, 300, 0);
+        near(loads.rate(shard), 0.0, 0.1);
+        loads.count(ShardId(SHARDS_MAX), true);
+    }
+
+    #[test]
+    fn a_shard_that_comes_is_known_after_one_sample_and_one_that_goes_is_not_known() {
+        let (loads, shard) = (Loads::default(), ShardId(3));
+        // What arrives before it is led here was sent elsewhere.
+        run(&loads, shard, 20, 100);
+        loads.lead(&[3].into());
+        assert_eq!(loads.rate(shard), None);
+        run(&loads, shard, 1, 500);
+        near(loads.rate(shard), 500.0, 1.0);
+        run(&loads, shard, 9, 300);
+        near(loads.rate(shard), 320.0, 15.0);
+        loads.lead(&BTreeSet::new());
+        run(&loads, shard, 1, 500);
+        assert_eq!(loads.rate(shard), None);
+        loads.lead(&[3].into());
+        run(&loads, shard, 1, 20);
+        near(loads.rate(shard), 20.0, 1.0);
+    }
+
+    #[test]
+    fn reads_weigh_but_are_no_writes() {
+        let (loads, shard) = (Loads::default(), ShardId(3));
+        loads.lead(&[3].into());
+        (0..990).for_each(|_| loads.count(shard, false));
+        run(&loads, shard, 1, 10);
+        near(loads.rate(shard), 1000.0, 0.1);
+        near(Some(loads.write_rate(shard)), 10.0, 0.1);
+    }
+}

@@ -1,0 +1,96 @@
+//! Readiness, and the standard gRPC health and reflection services for load balancers and grpcurl.
+//!
+//! A node is `SERVING` while every replica that it hosts knows a leader and keeps up with it.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use flotilla_env::Spawner;
+use flotilla_proto::DESCRIPTORS;
+use flotilla_raft_store::{Group, Store};
+use flotilla_types::StateMachine;
+use tokio::time::sleep_until;
+use tonic::service::RoutesBuilder;
+use tonic_health::ServingStatus;
+use tracing::error;
+
+use crate::controller::topology::Topology;
+use crate::replica::{Hosted, Replicas};
+
+/// So many entries a replica may be behind, and still stand in for another one. A busy group always shows some.
+pub const BEHIND_MAX: u64 = 1000;
+/// How often health is looked at.
+const LOOK_INTERVAL: Duration = Duration::from_millis(600);
+
+/// The reflection service, in the two versions that are in use among clients. Made once, however many nodes a process starts: it reads all
+/// descriptors, and is the same for all.
+static REFLECTION: LazyLock<RoutesBuilder> = LazyLock::new(|| {
+    let mut routes = RoutesBuilder::default();
+    match reflection().build_v1() {
+        Ok(service) => drop(routes.add_service(service)),
+        Err(error) => error!(%error, "no reflection"),
+    }
+    match reflection().build_v1alpha() {
+        Ok(service) => drop(routes.add_service(service)),
+        Err(error) => error!(%error, "no reflection in its older version"),
+    }
+    routes
+});
+
+/// Both services, for others to be added, and the task that keeps the health true.
+pub fn services(
+    replicas: &Replicas,
+    topology: &Topology,
+    store: &Arc<Store>,
+    spawner: &Spawner,
+) -> RoutesBuilder {
+    let mut routes = REFLECTION.clone();
+    let (reporter, health) = tonic_health::server::health_reporter();
+    routes.add_service(health);
+    let (replicas, topology, store) = (replicas.clone(), topology.clone(), store.clone());
+    spawner.spawn(async move {
+        let mut told = None;
+        loop {
+            let ready = not_ready(&replicas, &topology).is_none();
+            // Whoever watches is woken by every status that is set, also by the same one.
+            if told.replace(ready) != Some(ready) {
+                let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+                for service in ["", "flotilla.kv.v1.ShardKvService", "flotilla.ctrl.v1.ShardCtrlerService"] {
+                    reporter.set_service_status(service, status).await;
+                }
+            }
+            sleep_until(store.moment_in(LOOK_INTERVAL)).await;
+        }
+    });
+    routes
+}
+
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+}
+
+/// Why the node cannot do its work, or the next one should not be restarted yet; none: it is ready.
+pub fn not_ready(replicas: &Replicas, topology: &Topology) -> Option<String> {
+    if topology.now().directory.revision == 0 {
+        return Some("it does not know its cluster yet".to_owned());
+    }
+    let stopped = replicas.problems().into_keys().map(|gid| (gid, "has stopped".to_owned()));
+    let running = replicas.all().into_iter().filter_map(|(id, hosted)| {
+        let reason = match hosted {
+            Hosted::Controller(group) => replica_not_ready(&group),
+            Hosted::Shards(group) => replica_not_ready(&group),
+        };
+        Some((id.gid, reason?))
+    });
+    stopped.chain(running).next().map(|(gid, reason)| format!("its replica of group {gid} {reason}"))
+}
+
+fn replica_not_ready<M: StateMachine>(group: &Group<M>) -> Option<String> {
+    match group.behind() {
+        None => Some("is getting a snapshot".to_owned()),
+        Some(_) if group.leader().is_none() => Some("has no leader".to_owned()),
+        Some(behind) => (behind > BEHIND_MAX).then(|| format!("is {behind} entries behind")),
+    }
+}

@@ -1,0 +1,64 @@
+//! Writes that arrive in one message of a stream and share a proposal.
+
+use std::collections::BTreeMap;
+
+use flotilla_env::Environment;
+use flotilla_env::net::ConnectionClass;
+use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
+use flotilla_proto::kv_v1::{Code, CommandRequest, CommandStreamRequest, Op, Reply, TaggedCommand, WriteId};
+use flotilla_types::GroupId;
+
+use super::cluster::{Cluster, copy, now_ms, put};
+use crate::cloud_migration::freeze::FreezeSpec;
+
+/// Returns a put of the key `k{number}` by a client of its own.
+fn write(number: u64) -> Option<CommandRequest> {
+    let id = Some(WriteId { client: 1000 + number, lane: 0, seq: 1, issued_at_ms: now_ms() });
+    let op = Some(Op { kind: Some(put(&format!("k{number}"), "v", 0)) });
+    Some(CommandRequest { gid: 1, id, op, consistency: 0, timeout_ms: 5000 })
+}
+
+/// Sends the commands in one message to the leader, or to a follower, and returns the replies in their order.
+async fn send(cluster: &Cluster, to_leader: bool, commands: Vec<Option<CommandRequest>>) -> Vec<Reply> {
+    let node = (0..3).find(|node| cluster.replica(*node, GroupId(1)).is_leader() == to_leader);
+    let address = cluster.nodes[node.expect("such a replica")].address().to_string();
+    let env = Environment::real();
+    let service = env.network.connect(&address, ConnectionClass::Client).expect("connects");
+    let commands = commands.into_iter().zip(0..).map(|(command, tag)| TaggedCommand { tag, command });
+    let requests = futures::stream::iter([CommandStreamRequest { commands: commands.collect() }]);
+    let stream = ShardKvServiceClient::new(service).command_stream(requests).await;
+    let (mut stream, mut replies) = (stream.expect("opens").into_inner(), BTreeMap::new());
+    while let Some(message) = stream.message().await.expect("a message") {
+        for tagged in message.replies {
+            assert_eq!(replies.insert(tagged.tag, tagged.reply.expect("a reply")), None, "answered twice");
+        }
+    }
+    replies.into_values().collect()
+}
+
+fn codes(replies: &[Reply]) -> Vec<Code> {
+    replies.iter().map(Reply::code).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_write_of_a_batch_gets_its_own_reply() {
+    let cluster = Cluster::start(1, 1).await;
+    assert_eq!(cluster.put("warm-up", "v").await.code(), Code::Ok);
+    let (one, two) = (write(1), write(2));
+
+    let first = send(&cluster, true, vec![one.clone(), None, two.clone()]).await;
+    assert_eq!(codes(&first), [Code::Ok, Code::Invalid, Code::Ok]);
+    assert!(first[0].version < first[2].version, "a batch is applied in order");
+
+    let redirected = send(&cluster, false, vec![write(3), write(4)]).await;
+    assert_eq!(codes(&redirected), [Code::WrongLeader; 2]);
+
+    // A frozen group rejects new writes before it proposes, and still answers a retry.
+    cluster.freeze_all(FreezeSpec { freeze: 1, migration: 1, lease_ms: 60_000 }).await;
+    let mixed = send(&cluster, true, vec![write(5), two, write(6), one]).await;
+    assert_eq!(codes(&mixed), [Code::ReadOnly, Code::Ok, Code::ReadOnly, Code::Ok]);
+    assert_eq!((mixed[1].version, mixed[3].version), (first[2].version, first[0].version));
+
+    assert_eq!((cluster.get("k2").await, cluster.get("k5").await), (Some(copy("v")), None));
+    cluster.stop().await;
+}

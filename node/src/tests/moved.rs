@@ -1,0 +1,12 @@
+//! All nodes of a cluster come back at other addresses: with them they were told where the controllers are now, and nothing else.
+
+use super::cluster::{Cluster, copy};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_has_moved_goes_on() {
+    let mut cluster = Cluster::start(1, 4).await;
+    cluster.put("key", "value").await;
+    cluster.move_all().await;
+    assert_eq!(cluster.get("key").await, Some(copy("value")));
+    cluster.stop().await;
+}
