@@ -26,8 +26,8 @@
 //! context object.
 //!
 //! Three rules hold throughout. Only the state machines decide about data and ownership. The clock,
-//! randomness, tasks and the network come from the [`Environment`](flotilla_env::Environment). Every queue and
-//! every wait is bounded.
+//! randomness, tasks and the network come from the [`Environment`](flotilla_env::Environment). Every queue
+//! and every wait is bounded.
 
 mod cloud_migration;
 mod controller;

@@ -55,10 +55,10 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node. It validates the options, binds the port, opens the data directory and the replicas, and
-    /// begins to serve. Registration with the controller continues in the background.
+    /// Starts a node. It validates the options, binds the port, opens the data directory and the replicas,
+    /// and begins to serve. Registration with the controller continues in the background.
     ///
-    /// The future is boxed so that the node's code is compiled once, in this crate, and not in each dependant.
+    /// The future is boxed so that the node's code is compiled in this crate only, not in each dependant.
     pub fn start(options: NodeOptions, env: Environment) -> BoxFuture<'static, Result<Self, NodeError>> {
         let rocks = RocksOptions {
             cache_bytes: options.settings.block_cache_bytes,

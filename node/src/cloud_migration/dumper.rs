@@ -1,8 +1,8 @@
 //! Dumps a frozen group to local files.
 //!
-//! The dumper takes a checkpoint ("pin") of a replica that has applied the freeze, splits its shards into a plan
-//! of files, and writes those files. Every replica produces the same bytes, because the files depend only on the
-//! replicated state at the freeze.
+//! The dumper takes a checkpoint ("pin") of a replica that has applied the freeze, splits its shards into a
+//! plan of files, and writes those files. Every replica produces the same bytes, because the files depend
+//! only on the replicated state at the freeze.
 
 use std::io;
 use std::sync::Arc;

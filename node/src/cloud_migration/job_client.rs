@@ -1,7 +1,7 @@
 //! The node's client for `MigrationService`.
 //!
-//! It sends commands and reads for migration jobs to the leader of the controller, and asks other nodes for the
-//! status of their workers.
+//! It sends commands and reads for migration jobs to the leader of the controller, and asks other nodes for
+//! the status of their workers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! This node's cache of the migration jobs, and the task that keeps it current.
 //!
-//! The task reads the local controller replica while that replica has a leader. Otherwise it long-polls another
-//! controller replica. The cache only accepts newer revisions, so the source does not matter.
+//! The task reads the local controller replica while that replica has a leader. Otherwise it long-polls
+//! another controller replica. The cache only accepts newer revisions, so the source does not matter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Migration metrics for `/metrics` and for status: this process's counters, and gauges derived from the jobs.
+//! Migration metrics for `/metrics` and status: this process's counters, and gauges derived from the jobs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

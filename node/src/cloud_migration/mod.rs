@@ -1,7 +1,7 @@
 //! Cloud migration on a node: dumping the cluster to an object store, and restoring it from there.
 //!
-//! The job in the controller's replicated state says what has to be done. Each node reads it and derives its own
-//! part, so no node instructs another, and any of them can fail.
+//! The job in the controller's replicated state says what has to be done. Each node reads it and derives its
+//! own part, so no node instructs another, and any of them can fail.
 //!
 //! ```text
 //!   jobs (this node's cache of the jobs)

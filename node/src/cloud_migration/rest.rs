@@ -1,8 +1,9 @@
-//! The cloud migration as a REST resource.
+//! The REST API for cloud migrations.
 //!
-//! * `POST /api/cloud-migration` with `{"target": "s3://bucket/prefix"}`: 200 with the record; 409 while one is active.
-//! * `GET /api/cloud-migration`: the newest; 204 if there is none.
-//! * `PUT /api/cloud-migration/cancel`: the number of migrations that were cancelled.
+//! * `POST /api/cloud-migration` with `{"target": "s3://bucket/prefix"}` starts one. It returns 200 with the
+//!   job, or 409 while another one is active.
+//! * `GET /api/cloud-migration` returns the newest job, or 204 if there is none.
+//! * `PUT /api/cloud-migration/cancel` returns the number of migrations that were cancelled.
 
 use std::sync::Arc;
 

@@ -51,7 +51,7 @@ pub async fn check_not_wiped(
     Ok(())
 }
 
-/// Proposes the bootstrap command whenever this replica leads, until it is recorded. Repeating it is harmless.
+/// Proposes the bootstrap command whenever this replica leads, until it is applied. It is idempotent.
 pub async fn create_cluster(group: Group<ShardCtrler>, options: NodeOptions, clock: Arc<dyn Clock>) {
     let mut progress = group.watch();
     while !group.machine().is_born() {

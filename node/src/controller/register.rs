@@ -1,8 +1,8 @@
 //! Registers this node with the controller.
 //!
 //! The node registers again whenever the directory shows another disk or address for it. A registration from
-//! before a wipe or an address change may arrive after the current one, and groups would then wait for replicas
-//! on a disk that no longer exists.
+//! before a wipe or an address change may arrive after the current one, and groups would then wait for
+//! replicas on a disk that no longer exists.
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
 //! The node's cache of the latest shard configuration and the directory of nodes and groups.
 //!
-//! The cache only accepts higher configuration numbers and revisions, so the source of an update does not matter.
-//! It is saved to a file, so that a restarted node finds its peers before any controller answers. The file is not
-//! fsynced, but it has a checksum, because its contents decide which replicas are opened and which are removed.
+//! The cache only accepts higher configuration numbers and revisions, so the source of an update does not
+//! matter. It is saved to a file, so that a restarted node finds its peers before any controller answers. The
+//! file is not fsynced, but it has a checksum, because its contents decide which replicas are opened and
+//! which are removed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -3,8 +3,9 @@
 //! The watcher reads the local controller replica while that replica has a leader. Otherwise it opens a
 //! `WatchConfig` stream to another node, and moves on to the next node when the stream breaks.
 //!
-//! A silent stream is replaced by one to the controller's leader. The watched node may be partitioned, or may have
-//! been removed from the controller without knowing it, and two such nodes would watch each other for ever.
+//! A silent stream is replaced by one to the controller's leader. The watched node may be partitioned, or may
+//! have been removed from the controller without knowing it, and two such nodes would watch each other for
+//! ever.
 
 use std::time::Duration;
 

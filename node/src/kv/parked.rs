@@ -2,8 +2,8 @@
 //!
 //! The awaited event may happen between a request's refusal and its parking, and then nothing would wake the
 //! request. It is therefore parked only after two refusals with no change of Raft state in between, and every
-//! change lets it retry. A new leader also refuses requests until it has heard from a quorum; the only visible
-//! sign of that is its next commit.
+//! change lets it retry. A new leader also refuses requests until it has heard from a quorum; the only
+//! visible sign of that is its next commit.
 
 use std::sync::Arc;
 use std::time::Duration;

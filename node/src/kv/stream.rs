@@ -1,7 +1,7 @@
 //! The bidirectional `CommandStream` that the client library uses.
 //!
-//! Many commands are in flight at once. Replies carry the command's tag, are sent in completion order, and share a
-//! message when several are ready.
+//! Many commands are in flight at once. Replies carry the command's tag, are sent in completion order, and
+//! share a message when several are ready.
 
 use std::collections::VecDeque;
 

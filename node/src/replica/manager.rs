@@ -3,8 +3,8 @@
 //! At startup the manager opens every replica on the disk. Afterwards it creates a replica when the directory
 //! places one here, reopens one that stopped, and destroys one that left its group.
 //!
-//! A replica is only opened if the directory, or this node's own log, names this disk. A wiped node has a new disk
-//! id, so it never starts an old replica under its old identity.
+//! A replica is only opened if the directory, or this node's own log, names this disk. A wiped node has a new
+//! disk id, so it never starts an old replica under its old identity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

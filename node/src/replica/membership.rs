@@ -1,7 +1,8 @@
 //! Keeps a group's Raft membership equal to the directory.
 //!
 //! The leader adds missing members as learners, waits for them to catch up, and changes the voters by joint
-//! consensus. It also reports to the controller that a new group is initialised, and that a change has finished.
+//! consensus. It also reports to the controller that a new group is initialised, and that a change has
+//! finished.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

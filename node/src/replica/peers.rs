@@ -1,7 +1,7 @@
 //! The client by which a node calls another shard group.
 //!
-//! A call goes first to the replica that answered last, then to each replica in turn, and follows leader hints.
-//! The timeout for a group doubles each time that none of its replicas answers in time.
+//! A call goes first to the replica that answered last, then to each replica in turn, and follows leader
+//! hints. The timeout for a group doubles each time that none of its replicas answers in time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

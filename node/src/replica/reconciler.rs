@@ -1,16 +1,15 @@
-//! The reconciler: what makes a group do its work.
+//! The reconciler performs the I/O that a group's state machine asks for.
 //!
 //! ```text
-//! wake --> actions() --> execute (I/O, bounded) --> resolve() --> propose --> (applied) --> wake
+//! wake --> actions() --> execute (bounded I/O) --> resolve() --> propose --> applied --> wake
 //! ```
 //!
-//! One runs for each replica, and works while the replica leads. It wakes when something was applied, when the
-//! leadership changed, when work ended, and by a jittered timer. It takes no other input and knows nothing of the domain:
-//! what is to be done stands in the machine's state, so a new leader simply goes on. Work that comes to nothing is
-//! tried again after a growing wait, for as long as the state asks for it.
+//! Each replica has one, which works while the replica is the leader. It wakes after an apply, a leader
+//! change or a finished action, and on a jittered timer. Its only input is the replicated state, so a new
+//! leader simply continues. A failed action is retried with backoff for as long as the state asks for it.
 //!
-//! Work in many steps, such as a copy, need not wait for each to be applied: an executor may name what follows ([`ActionExecutor::next`]), and it
-//! is done while the last outcome is still being recorded.
+//! An executor can pipeline work that has many steps, such as a shard copy: the step that
+//! [`ActionExecutor::next`] returns runs while the previous outcome is still being committed.
 
 use std::collections::VecDeque;
 use std::pin::pin;

@@ -1,8 +1,8 @@
 //! Rejects administrative commands that the current liveness of the nodes makes unsafe.
 //!
 //! The state machine does not know which nodes are down, so the controller's leader checks that before it
-//! proposes. For example, it does not move a shard to a group without a quorum. Each check returns the refusal, or
-//! `None` to let the state machine decide.
+//! proposes. For example, it does not move a shard to a group without a quorum. Each check returns the
+//! refusal, or `None` to let the state machine decide.
 
 use std::collections::BTreeSet;
 

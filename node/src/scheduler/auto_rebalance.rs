@@ -1,8 +1,8 @@
 //! Rebalances shards by load automatically, if the cluster's settings enable it.
 //!
-//! It moves a few shards at a time. A cooldown follows each step, so that the averages reflect the new placement.
-//! A shard that was moved has a much longer cooldown: oscillating load is not followed, and a cancelled move is
-//! not repeated at once.
+//! It moves a few shards at a time. A cooldown follows each step, so that the averages reflect the new
+//! placement. A shard that was moved has a much longer cooldown: oscillating load is not followed, and a
+//! cancelled move is not repeated at once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -97,7 +97,7 @@ impl Scheduler {
         Self { liveness, reports, topology, controller, settings: Arc::new(settings.clone()) }
     }
 
-    /// Schedules whenever `group`, the local controller replica, is the leader. Runs until that replica stops.
+    /// Schedules whenever the local controller replica `group` leads. Runs until that replica stops.
     pub async fn run(self, group: Group<ShardCtrler>) {
         let mut progress = group.watch();
         let mut state = SchedulerLoop {

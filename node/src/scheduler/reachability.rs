@@ -1,8 +1,8 @@
 //! Calls new nodes back at their advertised address.
 //!
-//! A node that sends heartbeats may still be unreachable, because of a wrong `--advertise` or a firewall. It would
-//! stay the emptiest node and be chosen for every new replica, and none of those changes would finish. Nodes that
-//! already host a replica have been reached, and are not called.
+//! A node that sends heartbeats may still be unreachable, because of a wrong `--advertise` or a firewall. It
+//! would stay the emptiest node and be chosen for every new replica, and none of those changes would finish.
+//! Nodes that already host a replica have been reached, and are not called.
 
 use std::collections::BTreeSet;
 

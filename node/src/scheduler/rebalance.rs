@@ -1,7 +1,8 @@
 //! Plans shard moves that even out the load of the groups, from the load reports that their leaders send.
 //!
-//! The reports live only in the memory of the controller's leader. A new leader plans nothing until every group
-//! has reported. A plan takes effect as one configuration, and only if no other one was committed in between.
+//! The reports live only in the memory of the controller's leader. A new leader plans nothing until every
+//! group has reported. A plan takes effect as one configuration, and only if no other one was committed in
+//! between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

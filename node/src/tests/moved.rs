@@ -1,4 +1,4 @@
-//! All nodes of a cluster come back at other addresses: with them they were told where the controllers are now, and nothing else.
+//! All nodes restart at new addresses, knowing only the new addresses of the controllers.
 
 use super::cluster::{Cluster, copy};
 

@@ -1,8 +1,8 @@
 //! The owner of a migration, which runs on the leader of the controller.
 //!
-//! The owner claims the job under a new epoch, performs the tasks that the job's state calls for, and renews its
-//! lease. After a leader change the new leader claims the next epoch and continues from the job. An owner keeps
-//! only deadlines in memory, so a new owner restarts every timeout.
+//! The owner claims the job under a new epoch, performs the tasks that the job's state calls for, and renews
+//! its lease. After a leader change the new leader claims the next epoch and continues from the job. An owner
+//! keeps only deadlines in memory, so a new owner restarts every timeout.
 //!
 //! * `run`: claiming, the lease, and the loop that starts tasks.
 //! * `tasks`: the I/O of each task.

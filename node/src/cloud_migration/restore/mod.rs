@@ -7,10 +7,10 @@
 //!                       \--> or abandon: every group is empty again
 //! ```
 //!
-//! The id of a restore is derived from the manifest, and each shard records which batches of which file it has
-//! imported. Repeating a restore, on any node, therefore resumes it. Nothing is served until every file has been
-//! verified and the cluster's contents match the manifest; then one controller command publishes all of it. A
-//! corrupt dump, or a cluster that is not empty, abandons the restore.
+//! The id of a restore is derived from the manifest, and each shard records which batches of which file it
+//! has imported. Repeating a restore, on any node, therefore resumes it. Nothing is served until every file
+//! has been verified and the cluster's contents match the manifest; then one controller command publishes all
+//! of it. A corrupt dump, or a cluster that is not empty, abandons the restore.
 //!
 //! Unlike a migration, a restore has no owner. If the node that drives it fails, the operator repeats or
 //! abandons it.

@@ -1,4 +1,4 @@
-//! The steps of a restore at the controller and the groups: open, verify, publish, abandon. All are idempotent.
+//! The idempotent steps of a restore at the controller and the groups: open, verify, publish, abandon.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Delegates each large file to the node that leads the group which imports it.
 //!
 //! The file then crosses the network only compressed, and all nodes read in parallel. Delegation is only an
-//! optimisation: afterwards the driver asks the shards what they have and imports the rest itself, so only the
-//! driver's errors fail a restore.
+//! optimisation: afterwards the driver asks the shards what they have and imports the rest itself, so only
+//! the driver's errors fail a restore.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

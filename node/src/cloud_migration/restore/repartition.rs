@@ -1,7 +1,7 @@
 //! Splits one dump file into batches for the shards that inherit its keys.
 //!
-//! The batch boundaries depend only on the file and the number of shards. Every attempt therefore cuts the same
-//! batches, and can skip those that a shard has already imported.
+//! The batch boundaries depend only on the file and the number of shards. Every attempt therefore cuts the
+//! same batches, and can skip those that a shard has already imported.
 
 use std::collections::BTreeMap;
 
