@@ -19,6 +19,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::rng::{Rng, mix};
+
 /// Declares names, each with a sentence, and the list of them all.
 macro_rules! names {
     ($(#[$list_doc:meta])* $list:ident; $($(#[$doc:meta])* $name:ident = $text:literal;)*) => {
@@ -154,7 +156,7 @@ type Hook = Arc<dyn Fn(&'static str) + Send + Sync>;
 /// One failpoint's own random numbers: another failpoint, or another call of one, does not change what this one does.
 struct FailpointState {
     active: bool,
-    random: u64,
+    random: Rng,
     fired: u64,
 }
 
@@ -281,8 +283,8 @@ impl Seeded {
         let seed = self.seed;
         let failpoint = self.failpoints.entry(name).or_insert_with(|| FailpointState::new(seed, name));
         let fires = match self.favoured.contains(name) {
-            true => failpoint.next().is_multiple_of(2),
-            false => !self.quiet && failpoint.active && failpoint.next().is_multiple_of(FIRES_IN),
+            true => failpoint.random.next_u64().is_multiple_of(2),
+            false => !self.quiet && failpoint.active && failpoint.random.next_u64().is_multiple_of(FIRES_IN),
         };
         if !fires {
             return false;
@@ -295,22 +297,9 @@ impl Seeded {
 impl FailpointState {
     fn new(seed: u64, name: &str) -> Self {
         let own = name.bytes().fold(seed, |hash, byte| mix(hash ^ u64::from(byte)));
-        let mut failpoint = Self { active: false, random: own, fired: 0 };
-        failpoint.active = failpoint.next().is_multiple_of(ACTIVE_IN);
-        failpoint
+        let random = Rng::new(own);
+        Self { active: random.next_u64().is_multiple_of(ACTIVE_IN), random, fired: 0 }
     }
-
-    fn next(&mut self) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.random)
-    }
-}
-
-/// SplitMix64's finalizer.
-fn mix(value: u64) -> u64 {
-    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ (value >> 31)
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ pub mod leader;
 pub mod net;
 pub mod process;
 mod rate_limiter;
+pub mod rng;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use crate::failpoints::Failpoints;
 use crate::net::{Network, TcpNetwork};
 use crate::process::Process;
 pub use crate::rate_limiter::RateLimiter;
+pub use crate::rng::Rng;
 
 /// A wall clock.
 pub trait Clock: Send + Sync + 'static {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use crate::error::BenchError;
-use crate::tally::histogram;
+use crate::stats::histogram;
 
 /// As much as an entry of a log.
 const WRITE_BYTES: usize = 512;

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use flotilla_client::Client;
-use flotilla_workload::Dice;
+use flotilla_env::Rng;
 use futures::stream::{self, StreamExt};
 
 use crate::error::BenchError;
@@ -84,13 +84,13 @@ impl Filling {
     }
 
     fn value(&self, number: u64) -> Bytes {
-        let mut dice = Dice::new(number);
+        let rng = Rng::new(number);
         let mut value = BytesMut::with_capacity(self.value_bytes + 16);
         while value.len() < self.value_bytes {
             if self.content == Content::Digits {
-                value.extend_from_slice(format!("{:016x}", dice.next_u64()).as_bytes());
+                value.extend_from_slice(format!("{:016x}", rng.next_u64()).as_bytes());
             } else {
-                value.extend_from_slice(&dice.next_u64().to_be_bytes());
+                value.extend_from_slice(&rng.next_u64().to_be_bytes());
             }
         }
         value.truncate(self.value_bytes);

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use flotilla_workload::Dice;
+use flotilla_env::Rng;
 
 /// How often which key is chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,12 +57,12 @@ impl Keys {
     }
 
     /// The number of a key, drawn.
-    pub fn draw(&self, dice: &mut Dice) -> u32 {
+    pub fn draw(&self, rng: &Rng) -> u32 {
         let count = u64::from(self.count);
         let number = match &self.zipf {
-            None => dice.below(count),
+            None => rng.below(count),
             // Without the hash, the hot keys would be neighbours, and in one shard if shards were ranges.
-            Some(zipf) => Dice::new(u64::from(zipf.rank(unit(dice)))).next_u64() % count,
+            Some(zipf) => Rng::new(u64::from(zipf.rank(unit(rng)))).next_u64() % count,
         };
         u32::try_from(number).expect("below a count that fits")
     }
@@ -91,9 +91,9 @@ impl Keys {
 }
 
 /// A number from 0 up to but without 1.
-fn unit(dice: &mut Dice) -> f64 {
+fn unit(rng: &Rng) -> f64 {
     // 53 bits: what a double holds exactly.
-    (dice.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
+    (rng.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
 }
 
 /// Ranks by Zipf's law, drawn in constant time (Gray et al., "Quickly generating billion-record synthetic databases", 1994).
@@ -169,16 +169,16 @@ mod tests {
     #[test]
     fn uniform_draws_reach_every_key_about_as_often() {
         let keys = Keys::new("", 10, Distribution::Uniform);
-        let (mut dice, mut counts) = (Dice::new(1), [0_u32; 10]);
-        (0..10_000).for_each(|_| counts[keys.draw(&mut dice) as usize] += 1);
+        let (rng, mut counts) = (Rng::new(1), [0_u32; 10]);
+        (0..10_000).for_each(|_| counts[keys.draw(&rng) as usize] += 1);
         assert!(counts.iter().all(|count| (850..1150).contains(count)), "{counts:?}");
     }
 
     #[test]
     fn zipfian_ranks_are_as_frequent_as_the_law_says() {
-        let (zipf, mut dice, mut counts) = (Zipf::new(1000), Dice::new(1), vec![0_u32; 1000]);
+        let (zipf, rng, mut counts) = (Zipf::new(1000), Rng::new(1), vec![0_u32; 1000]);
         let draws = 1_000_000;
-        (0..draws).for_each(|_| counts[zipf.rank(unit(&mut dice)) as usize] += 1);
+        (0..draws).for_each(|_| counts[zipf.rank(unit(&rng)) as usize] += 1);
         let zeta = zeta_exact(1000);
         // The first two are exact in this method; later ones approximate, better from some ranks on.
         for (rank, slack) in [(0, 0.02), (1, 0.03), (9, 0.25), (99, 0.25)] {
@@ -198,8 +198,8 @@ mod tests {
     fn tiny_key_spaces_stay_in_their_bounds() {
         for count in 1..5 {
             let keys = Keys::new("", count, Distribution::Zipfian);
-            let mut dice = Dice::new(7);
-            assert!((0..1000).all(|_| keys.draw(&mut dice) < count), "{count}");
+            let rng = Rng::new(7);
+            assert!((0..1000).all(|_| keys.draw(&rng) < count), "{count}");
         }
     }
 }

@@ -25,14 +25,14 @@
 //!
 //! Absent: starting servers (`scripts/bench.sh` does), and batches, deletes and expiry.
 
-mod contest;
+mod compare;
 mod date;
 mod disk;
 mod error;
 mod fill;
+mod host;
 mod keys;
 mod live;
-mod machine;
 mod matrix;
 mod moving;
 mod op;
@@ -45,22 +45,22 @@ mod restart;
 mod run;
 mod sampler;
 mod servers;
+mod stats;
 mod store;
 mod subject;
-mod tally;
 mod target;
 mod value;
-mod witness;
+mod verify;
 mod worker;
 
-pub use contest::{Contender, Ratio, Row, middle, row};
+pub use compare::{Contender, Ratio, Row, middle, row};
 pub use date::today;
 pub use disk::{Disk, measure as measure_disk};
 pub use error::BenchError;
 pub use fill::{Content, Filling, fill};
+pub use host::Machine;
 pub use keys::Distribution;
 pub use live::Live;
-pub use machine::Machine;
 pub use matrix::{Cell, Matrix};
 pub use moving::{IdleMoveReport, MovePlan, MoveReport, measure_idle_moves, measure_moves};
 pub use op::Op;

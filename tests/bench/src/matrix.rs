@@ -1,6 +1,6 @@
 //! The shapes of load that Flotilla and its peers are compared under.
 
-use crate::contest::{Contender, Row, row};
+use crate::compare::{Contender, Row, row};
 use crate::error::BenchError;
 use crate::op::Op;
 use crate::plan::Plan;

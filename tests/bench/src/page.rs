@@ -2,9 +2,9 @@
 
 use std::fmt::Write;
 
-use crate::contest::Row;
+use crate::compare::Row;
 use crate::disk::Disk;
-use crate::machine::Machine;
+use crate::host::Machine;
 use crate::report::Report;
 use crate::target::Target;
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use crate::contest::Row;
+use crate::compare::Row;
 use crate::op::Op;
 use crate::report::Report;
 use crate::target::Target;

@@ -155,7 +155,7 @@ fn steadiness(each_second: &[u64]) -> f64 {
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use crate::tally::histogram;
+    use crate::stats::histogram;
 
     /// A report with this throughput, and latencies that go with it.
     pub fn report(target: Target, ops_per_s: f64) -> Report {

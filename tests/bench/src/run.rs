@@ -15,10 +15,10 @@ use crate::pacer::Pacer;
 use crate::plan::{Pace, Plan};
 use crate::report::{Collected, Report};
 use crate::servers::{Processes, Usage};
+use crate::stats::{Tally, histogram};
 use crate::store::Store;
 use crate::subject::Subject;
-use crate::tally::{Tally, histogram};
-use crate::witness::{Complaints, Lists};
+use crate::verify::{Complaints, Lists};
 use crate::worker::{Shared, Worker};
 
 /// How often it is told how far a run is.

@@ -7,7 +7,7 @@ use crate::keys::Keys;
 use crate::plan::Plan;
 use crate::target::Target;
 use crate::value::Values;
-use crate::witness::Registers;
+use crate::verify::Registers;
 
 /// A target over several runs on the same keys.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use flotilla_workload::Dice;
+use flotilla_env::Rng;
 
 /// Names one write, once and for all runs that share a [`Values`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -52,10 +52,10 @@ impl Values {
     /// Values of `length` bytes, at least [`VALUE_BYTES_MIN`], of the run with this number.
     pub fn new(run: u32, length: usize) -> Self {
         assert!(length >= VALUE_BYTES_MIN, "the plan was checked");
-        let mut dice = Dice::new(u64::from(run));
+        let rng = Rng::new(u64::from(run));
         let mut filling = BytesMut::with_capacity(length + OFFSETS + 8);
         while filling.len() < length + OFFSETS {
-            filling.put_u64(dice.next_u64());
+            filling.put_u64(rng.next_u64());
         }
         Self { run, length, filling: filling.freeze() }
     }

@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotilla_workload::Dice;
+use flotilla_env::Rng;
 
 use crate::keys::Keys;
 use crate::op::Op;
 use crate::pacer::Pacer;
 use crate::plan::Plan;
+use crate::stats::Tally;
 use crate::store::{Store, Trouble};
-use crate::tally::Tally;
 use crate::value::{Seen, Token, Values};
-use crate::witness::{Ended, Lists, Registers};
+use crate::verify::{Ended, Lists, Registers};
 
 /// After a failure, so that a dead server is not hammered.
 const FAILURE_PAUSE: Duration = Duration::from_millis(10);
@@ -68,14 +68,14 @@ pub struct Worker<S> {
     id: u32,
     /// How many writes it has made.
     writes: u32,
-    dice: Dice,
+    rng: Rng,
 }
 
 impl<S: Store> Worker<S> {
     /// A client with a connection; `id` is its alone.
     pub fn new(store: S, shared: Arc<Shared>, at: usize, id: u32) -> Self {
-        let dice = Dice::fork(shared.plan.seed, u64::from(id));
-        Self { store, shared, at, id, writes: 0, dice }
+        let rng = Rng::new(shared.plan.seed).fork("worker", u64::from(id));
+        Self { store, shared, at, id, writes: 0, rng }
     }
 
     /// Works until the run is over.
@@ -104,13 +104,13 @@ impl<S: Store> Worker<S> {
     }
 
     async fn operate(&mut self) -> Result<(), Trouble> {
-        let key = self.shared.keys.draw(&mut self.dice);
+        let key = self.shared.keys.draw(&self.rng);
         match self.shared.plan.op {
             Op::Put => self.put(key).await,
             Op::Get => self.get(key).await,
             Op::Append => self.append(key).await,
             Op::Scan => self.scan(key).await,
-            Op::Mixed if self.dice.per_mille(self.shared.plan.reads_percent * 10) => self.get(key).await,
+            Op::Mixed if self.rng.permille(self.shared.plan.reads_percent * 10) => self.get(key).await,
             Op::Mixed => self.put(key).await,
         }
     }

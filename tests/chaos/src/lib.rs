@@ -9,13 +9,13 @@
 //!
 //! * [`Able::find`] says what the machine lets us do; classes of faults that need more are left out, and named.
 //! * A fault proves that it fired, or the run fails. So does a run without traffic.
-//! * Whatever happens, nothing stays behind on the machine (`machine::sweep`): the tag of the run is in all its names.
+//! * Whatever happens, nothing stays behind on the machine (`host::sweep`): the tag of the run is in all its names.
 //! * A seed draws the cluster, the load and the order of faults. Real processes make what follows different each time.
 //!
 //! Absent: faults inside the node's code. The simulation has those.
 
 mod faults;
-mod machine;
+mod host;
 mod net;
 mod node;
 mod run;
@@ -26,12 +26,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use flotilla_checker::record::Violation;
+use flotilla_checker::history::Violation;
 use flotilla_workload::Done;
 
 pub use faults::{Class, Family, named};
-pub use machine::able::{Able, Need};
-pub use machine::sweep::{Tag, stale};
+pub use host::capabilities::{Able, Need};
+pub use host::cleanup::{Tag, stale};
 pub use run::gaps::Service;
 pub use run::migrations::Store;
 
@@ -159,6 +159,6 @@ pub async fn run(options: &Options, able: &Able) -> Result<Outcome> {
     }
     let tag = Tag::mine();
     // Dropped after everything in the run.
-    let _sweeper = machine::sweep::Sweeper(tag.clone());
+    let _sweeper = host::cleanup::Sweeper(tag.clone());
     Box::pin(run::run(options, able, &tag)).await
 }

@@ -1,11 +1,12 @@
 //! The checkers against brute force, on thousands of small histories.
 
-use crate::generate::{Break, Rng, Shape, broken, history};
+use crate::generate::{Break, Shape, broken, history};
+use crate::history::{Action, Answer, Expected, Operation, Outcome};
 use crate::keys::by_key;
-use crate::record::{Action, Answer, Expected, Operation, Outcome};
 use crate::text::Text;
 use crate::value::{Value, says_something, step};
-use crate::{Limits, porcupine, search, tokens, versions, words};
+use crate::{Limits, describe, porcupine, search, tokens, versions};
+use flotilla_env::Rng;
 
 /// Tries every order of every subset that holds all answered operations.
 fn brute<S: Clone>(operations: &[&Operation], state: &S, step: &impl Fn(&Operation, &S) -> Vec<S>) -> bool {
@@ -139,26 +140,26 @@ fn answered(op: &Operation, answer: &Answer, before: &Versioned) -> Option<Versi
 }
 
 /// Words that are easily confused, any answers: most such histories are wrong.
-fn wild(rng: &mut Rng) -> Vec<Operation> {
-    let word = |rng: &mut Rng| Text::from(["a", "b", "ab", "ba"][rng.index(4)].as_bytes());
+fn wild(rng: &Rng) -> Vec<Operation> {
+    let word = |rng: &Rng| Text::from(["a", "b", "ab", "ba"][rng.index(4)].as_bytes());
     let count = 1 + rng.index(6);
     let mut one = |client: usize| {
         let (first, second) = (word(rng), word(rng));
-        let read = rng.per_mille(500).then(|| first.clone());
+        let read = rng.permille(500).then(|| first.clone());
         let action = match rng.below(5) {
             0 => Action::Put { value: first },
             1 => Action::Append { value: first },
             2 => Action::Delete,
             3 => Action::Swap {
                 expected: read.clone().map_or(Expected::Absent, Expected::Value),
-                new: rng.per_mille(800).then_some(second),
+                new: rng.permille(800).then_some(second),
             },
             _ => Action::Get,
         };
         let called_ns = rng.below(12);
-        let known = rng.per_mille(750);
+        let known = rng.permille(750);
         let value = read.filter(|_| action == Action::Get);
-        let done = rng.per_mille(500) || !matches!(action, Action::Delete | Action::Swap { .. });
+        let done = rng.permille(500) || !matches!(action, Action::Delete | Action::Swap { .. });
         let answer = Answer { value, done, ..Answer::default() };
         Operation {
             client: client as u64,
@@ -179,12 +180,12 @@ fn holds(verdict: &crate::Verdict) -> bool {
 
 #[test]
 fn the_searches_agree_with_brute_force() {
-    let mut rng = Rng::new(1);
+    let rng = Rng::new(1);
     let (mut yes, mut no) = (0, 0);
     for _ in 0..20_000 {
-        let operations = wild(&mut rng);
+        let operations = wild(&rng);
         let truth = by_values(&operations);
-        let shown = || words::operations(&operations);
+        let shown = || describe::operations(&operations);
         let keys = by_key(&operations);
         assert_eq!(holds(&search::check(&keys, &Limits::default())), truth, "B{}", shown());
         assert_eq!(holds(&porcupine::check(&keys, &Limits::default())), truth, "C{}", shown());
@@ -195,13 +196,13 @@ fn the_searches_agree_with_brute_force() {
 
 /// A few operations on one key; some histories are broken on purpose, some by a changed answer or time.
 fn small(seed: u64) -> Vec<Operation> {
-    let mut rng = Rng::new(seed);
+    let rng = Rng::new(seed);
     let shape = Shape {
         operations: 4 + rng.index(4),
         clients: 1 + rng.index(3),
         keys: 1,
         key_operations: 100,
-        logs: usize::from(rng.per_mille(300)),
+        logs: usize::from(rng.permille(300)),
         shards: 1,
         unknown_per_mille: [0, 250][rng.index(2)],
         failed_per_mille: 30,
@@ -209,15 +210,15 @@ fn small(seed: u64) -> Vec<Operation> {
     };
     let how = Break::ALL[rng.index(Break::ALL.len())];
     let numbers_only = matches!(how, Break::TwoOwners | Break::ConfigBack);
-    let broken = if rng.per_mille(300) && !numbers_only { broken(seed, &shape, how) } else { None };
+    let broken = if rng.permille(300) && !numbers_only { broken(seed, &shape, how) } else { None };
     let mut operations = broken.unwrap_or_else(|| history(seed, &shape));
-    if rng.per_mille(500) {
-        tamper(&mut rng, &mut operations);
+    if rng.permille(500) {
+        tamper(&rng, &mut operations);
     }
     operations
 }
 
-fn tamper(rng: &mut Rng, operations: &mut [Operation]) {
+fn tamper(rng: &Rng, operations: &mut [Operation]) {
     let at = rng.index(operations.len());
     let other = operations[rng.index(operations.len())].clone();
     let op = &mut operations[at];
@@ -247,7 +248,7 @@ fn the_version_checker_agrees_with_brute_force() {
         if that_say_something(&operations).len() > 9 {
             continue;
         }
-        let shown = || format!("seed {seed}{}", words::operations(&operations));
+        let shown = || format!("seed {seed}{}", describe::operations(&operations));
         let truth = by_versions(&operations);
         let keys = by_key(&operations);
         let verdict = versions::check(&keys, &Limits::default());

@@ -4,7 +4,7 @@
 //! this: from some moment on, this value of this key may go away, whenever it likes. That is a swap of unknown outcome, and the
 //! checkers know what that is. One difference there is: an expiry is no write, so the shard's counter stands still.
 
-use crate::record::{Action, Expected, Operation, Outcome, Text};
+use crate::history::{Action, Expected, Operation, Outcome, Text};
 
 /// Why nobody knows when it happened, and the mark of such an operation.
 const WHY: &str = "its time to live ends";

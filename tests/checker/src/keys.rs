@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::record::Operation;
+use crate::history::Operation;
 use crate::text::Text;
 
 /// The operations on each key, in the order of the history.

@@ -1,15 +1,16 @@
 //! Records of runs, the checkers that judge them, invariants, and the report page.
 
+mod check;
+pub mod describe;
 #[cfg(test)]
 mod differential;
 pub mod expiry;
 pub mod generate;
+pub mod history;
 pub mod invariants;
-mod judge;
 mod keys;
 mod porcupine;
 pub mod read;
-pub mod record;
 pub mod recorded;
 pub mod report;
 mod search;
@@ -19,7 +20,6 @@ mod tokens;
 mod value;
 mod verdict;
 mod versions;
-pub mod words;
 
-pub use judge::{Verdicts, judge, judge_within, undecided};
+pub use check::{Verdicts, judge, judge_within, undecided};
 pub use verdict::{Limits, Verdict};

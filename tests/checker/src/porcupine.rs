@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use porcupine_rs::Model;
 
+use crate::history::Action;
 use crate::keys::Keys;
-use crate::record::Action;
 use crate::search::{Entry, Guide, entries, failed_value_seen, unseen_writes};
 use crate::text::Text;
 use crate::value::Value;

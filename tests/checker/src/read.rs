@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, Read};
 
-use crate::record::Line;
+use crate::history::Line;
 
 /// The longest line of a record: well above the largest value with every byte escaped.
 pub const LINE_BYTES_MAX: u64 = 32 << 20;
@@ -100,7 +100,7 @@ impl<R: BufRead> Iterator for Lines<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::End;
+    use crate::history::End;
 
     fn read(text: &str) -> (usize, String) {
         let all: Vec<_> = lines(text.as_bytes()).collect();

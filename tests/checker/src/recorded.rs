@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use crate::check::{Verdicts, judge_within};
+use crate::history::{Event, Fault, Line, Operation, Run, View, Violation};
 use crate::invariants::{Invariants, substance};
-use crate::judge::{Verdicts, judge_within};
 use crate::read::ReadError;
-use crate::record::{Event, Fault, Line, Operation, Run, View, Violation};
 use crate::verdict::Limits;
 
 /// What came of it.
@@ -52,7 +52,11 @@ pub fn judge(lines: impl Iterator<Item = Result<Line, ReadError>>) -> Result<Jud
         }
     }
     let Nodes { views, found: mut invariants, .. } = nodes;
-    invariants.extend(substance::check(&history, &faults, substance::Floor { acknowledged: 0, faults: 0 }));
+    invariants.extend(non_vacuity::check(
+        &history,
+        &faults,
+        non_vacuity::Floor { acknowledged: 0, faults: 0 },
+    ));
     let verdicts =
         judge_within(&history, &Limits { shards: run.as_ref().and_then(shards), ..Limits::default() });
     Ok(Judged { run, history, verdicts, views, invariants, recorded })
@@ -102,7 +106,7 @@ pub fn shards(run: &Run) -> Option<u32> {
 mod tests {
     use super::*;
     use crate::generate::{Break, Shape, broken, history};
-    use crate::record::ReplicaView;
+    use crate::history::ReplicaView;
 
     fn judged(lines: Vec<Line>) -> Judged {
         judge(lines.into_iter().map(Ok)).expect("good lines")

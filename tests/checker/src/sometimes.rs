@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::record::End;
+use crate::history::End;
 
 /// A name and what it means.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

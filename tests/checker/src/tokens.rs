@@ -13,12 +13,12 @@
 
 use std::collections::BTreeMap;
 
+use crate::describe;
+use crate::history::{Action, Operation, Outcome};
 use crate::keys::Keys;
-use crate::record::{Action, Operation, Outcome};
 use crate::text::Text;
 use crate::value::{answer, says_something};
 use crate::verdict::Verdict;
-use crate::words;
 
 /// Judges every key that only appends change.
 pub fn check(keys: &Keys<'_>) -> Verdict {
@@ -101,7 +101,7 @@ fn judge<'a>(operations: &[&'a Operation], tokens: &Tokens<'a>) -> Result<(), Wr
                 pair[1].0,
                 format!(
                     "of two reads neither begins the other:{}",
-                    words::operations([pair[0].0, pair[1].0])
+                    describe::operations([pair[0].0, pair[1].0])
                 ),
             ));
         }
@@ -127,16 +127,19 @@ fn parse<'a>(by: &'a Operation, value: &[u8], tokens: &Tokens<'a>) -> Result<Vec
     while end < value.len() {
         let Some(at) = tokens.first_of(&value[end..]) else {
             let rest = Text::from(value[end..].to_vec());
-            return Err((by, format!("nobody appended what stands at byte {end}: {}", words::value(&rest))));
+            return Err((
+                by,
+                format!("nobody appended what stands at byte {end}: {}", describe::value(&rest)),
+            ));
         };
         let (token, op) = tokens.0[at];
         if std::mem::replace(&mut seen[at], true) {
-            return Err((by, format!("an append was applied twice:{}", words::operations([op, by]))));
+            return Err((by, format!("an append was applied twice:{}", describe::operations([op, by]))));
         }
         if matches!(op.outcome, Outcome::Fail { .. }) {
             return Err((
                 by,
-                format!("an append that was certainly not done was read:{}", words::operations([op, by])),
+                format!("an append that was certainly not done was read:{}", describe::operations([op, by])),
             ));
         }
         end += token.len();
@@ -150,7 +153,7 @@ fn not_torn<'a>(reads: &[(&'a Operation, &[u8])], found: &[Found<'a>]) -> Result
     let ends = |len: usize| len == 0 || found.binary_search_by_key(&len, |found| found.end).is_ok();
     match reads.iter().find(|(_, value)| !ends(value.len())) {
         Some((read, _)) => {
-            Err((read, format!("a read ends in the middle of a token:{}", words::operations([*read]))))
+            Err((read, format!("a read ends in the middle of a token:{}", describe::operations([*read]))))
         }
         None => Ok(()),
     }
@@ -162,7 +165,7 @@ fn in_order<'a>(found: &[Found<'a>]) -> Result<(), Wrong<'a>> {
     for Found { op, .. } in found.iter().rev() {
         if let Some(later) = earliest.filter(|later| acked_at(later) < Some(op.called_ns)) {
             let what =
-                format!("the first append stands after the second:{}", words::operations([later, *op]));
+                format!("the first append stands after the second:{}", describe::operations([later, *op]));
             return Err((op, what));
         }
         if acked_at(op).is_some() && earliest.is_none_or(|other| acked_at(op) < acked_at(other)) {
@@ -194,7 +197,7 @@ fn complete<'a>(
         }
         if let Some((_, lost)) = furthest.filter(|(end, _)| *end > value.len()) {
             let what = "what was acknowledged or read before is not in a later read";
-            return Err((read, format!("{what}:{}", words::operations([lost, read]))));
+            return Err((read, format!("{what}:{}", describe::operations([lost, read]))));
         }
     }
     Ok(())
@@ -232,7 +235,7 @@ fn nothing_early<'a>(reads: &[(&'a Operation, &[u8])], found: &[Found<'a>]) -> R
             latest.filter(|op| read.returned_ns.is_some_and(|returned| op.called_ns > returned))
         {
             let what =
-                format!("an append was read before it was called:{}", words::operations([early, *read]));
+                format!("an append was read before it was called:{}", describe::operations([early, *read]));
             return Err((read, what));
         }
     }

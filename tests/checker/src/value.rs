@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use crate::record::{Action, Answer, Expected, Operation, Outcome};
+use crate::history::{Action, Answer, Expected, Operation, Outcome};
 use crate::text::Text;
 
 /// A key's value; none: no such key.

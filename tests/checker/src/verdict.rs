@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::record::{Operation, Violation};
+use crate::history::{Operation, Violation};
 use crate::text::Text;
 
 /// The verdict of one checker.

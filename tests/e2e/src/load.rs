@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flotilla_checker::record::{Action, Answer, Expected, Operation, Outcome as Heard, Text};
+use flotilla_checker::history::{Action, Answer, Expected, Operation, Outcome as Heard, Text};
 use flotilla_client::{Cas, Client, ClientError, Written};
 use rand::Rng;
 use tokio::task::JoinSet;

@@ -1,6 +1,6 @@
 //! Lines of a recorded run, which may come from another machine.
 
-use flotilla_checker::record::Line;
+use flotilla_checker::history::Line;
 
 /// One file.
 pub fn run(data: &[u8]) {

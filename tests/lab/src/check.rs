@@ -5,8 +5,8 @@ use std::io::BufReader;
 use std::path::PathBuf;
 
 use anyhow::Result;
-use flotilla_checker::record::Violation;
-use flotilla_checker::recorded::{self, Judged};
+use flotilla_checker::history::Violation;
+use flotilla_checker::historyed::{self, Judged};
 use flotilla_checker::{Verdict, read};
 use flotilla_cli::{Common, exit, output};
 use serde_json::{Value, json};
@@ -114,9 +114,9 @@ fn value(judged: &Judged) -> Value {
 mod tests {
     use super::*;
     use flotilla_checker::generate::{Break, Shape, broken, history};
-    use flotilla_checker::record::Line;
+    use flotilla_checker::history::Line;
 
-    fn told(history: Vec<flotilla_checker::record::Operation>) -> String {
+    fn told(history: Vec<flotilla_checker::history::Operation>) -> String {
         text(&recorded::judge(history.into_iter().map(|op| Ok(Line::Op(op)))).unwrap())
     }
 

@@ -5,8 +5,8 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use flotilla_checker::history::Line;
 use flotilla_checker::read::{self, ReadError};
-use flotilla_checker::record::Line;
 use flotilla_checker::report::{self, Night, Summary, Table};
 use flotilla_checker::sometimes;
 use flotilla_cli::{Common, exit, output};

@@ -4,10 +4,10 @@ use flotilla_env::Clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::dice::Dice;
 use crate::net::MachineId;
 use crate::plan::{Class, Plan};
 use crate::trace::Trace;
+use flotilla_env::Rng;
 
 /// Where all clocks would stand if they were right: some day, so that a lucky zero cannot hide a mistake.
 const START_MS: i64 = 1_800_000_000_000;
@@ -34,11 +34,11 @@ impl SimClock {
     }
 
     /// A machine's clock, which is right where clocks are not a fault of the run.
-    pub fn draw(plan: &Plan, dice: &Dice, trace: &Trace, id: MachineId) -> Self {
-        let dice = dice.fork("clock", id);
+    pub fn draw(plan: &Plan, rng: &Rng, trace: &Trace, id: MachineId) -> Self {
+        let rng = rng.fork("clock", id);
         let (offset, drift) = match plan.classes.contains(&Class::Clock) {
-            true => (signed(&dice, 3_000), signed(&dice, 2_000)),
-            false => (signed(&dice, 20), signed(&dice, 50)),
+            true => (signed(&rng, 3_000), signed(&rng, 2_000)),
+            false => (signed(&rng, 20), signed(&rng, 50)),
         };
         Self::new(trace.started(), offset, drift)
     }
@@ -64,7 +64,7 @@ impl Clock for SimClock {
 }
 
 /// From minus to plus `bound`.
-pub fn signed(dice: &Dice, bound: u64) -> i64 {
+pub fn signed(rng: &Rng, bound: u64) -> i64 {
     let bound = bound.min(1 << 40);
-    i64::try_from(dice.range(0, 2 * bound)).unwrap_or(0) - i64::try_from(bound).unwrap_or(0)
+    i64::try_from(rng.range(0, 2 * bound)).unwrap_or(0) - i64::try_from(bound).unwrap_or(0)
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use flotilla_env::Random as _;
 use flotilla_raft_store::Disk;
 
-use crate::dice::Dice;
 use crate::disk::{DiskCounts, DiskFaults, SimDisk, Target};
 use crate::plan::Plan;
+use flotilla_env::Rng;
 
 /// The disk of one machine.
 pub struct Drive {
@@ -25,9 +25,9 @@ const SMALL: [Target; 2] = [Target::Identity, Target::Topology];
 
 impl Drive {
     /// An empty disk, as the plan has it.
-    pub fn new(dir: PathBuf, dice: Dice, plan: &Plan) -> Self {
+    pub fn new(dir: PathBuf, rng: Rng, plan: &Plan) -> Self {
         let usual = DiskFaults { sync_ms: plan.sync_ms, lying: plan.lying, ..DiskFaults::default() };
-        let disk = if plan.rocks { SimDisk::on_rocks(dice) } else { SimDisk::new(dice) };
+        let disk = if plan.rocks { SimDisk::on_rocks(rng) } else { SimDisk::new(rng) };
         disk.set_faults(usual.clone());
         Self { disk, dir, usual }
     }
@@ -56,16 +56,16 @@ impl Drive {
     }
 
     /// Trouble: its class and what it is.
-    pub fn spoil(&self, dice: &Dice) -> (&'static str, String) {
+    pub fn spoil(&self, rng: &Rng) -> (&'static str, String) {
         // Drawn apart, so that a seed stays what it was. What fails may be the device of the replicas' data alone.
-        let apart = dice.fork("device", self.counts().hash).permille(300);
+        let apart = rng.fork("device", self.counts().hash).permille(300);
         let usual = DiskFaults { only: apart.then_some(Target::Data), ..self.usual.clone() };
-        let (kind, faults) = match dice.below(6) {
-            0 | 1 => ("slow_disk", DiskFaults { sync_ms: (5, dice.of(&[20, 100, 400])), ..usual }),
+        let (kind, faults) = match rng.below(6) {
+            0 | 1 => ("slow_disk", DiskFaults { sync_ms: (5, rng.of(&[20, 100, 400])), ..usual }),
             2 => ("stalled_disk", DiskFaults { stalled: true, ..usual }),
             3 => ("full_disk", DiskFaults { full: true, ..usual }),
-            4 => ("failing_writes", DiskFaults { write_errors_permille: dice.of(&[20, 200, 500]), ..usual }),
-            _ => ("failing_syncs", DiskFaults { sync_errors_permille: dice.of(&[20, 200, 500]), ..usual }),
+            4 => ("failing_writes", DiskFaults { write_errors_permille: rng.of(&[20, 200, 500]), ..usual }),
+            _ => ("failing_syncs", DiskFaults { sync_errors_permille: rng.of(&[20, 200, 500]), ..usual }),
         };
         let detail = format!("{faults:?}");
         self.disk.set_faults(faults);
@@ -99,12 +99,12 @@ impl Drive {
     }
 
     /// Something on it rots; says what, or nothing if there is nothing to rot.
-    pub fn rot(&self, dice: &Dice) -> String {
-        let small = dice.fork("small files", self.counts().hash);
-        let usual = dice.pick(&TARGETS);
+    pub fn rot(&self, rng: &Rng) -> String {
+        let small = rng.fork("small files", self.counts().hash);
+        let usual = rng.pick(&TARGETS);
         let target = if small.permille(100) { small.pick(&SMALL) } else { usual };
         let target = target.copied().unwrap_or(Target::Log);
-        let done = match dice.permille(700) {
+        let done = match rng.permille(700) {
             true => self.disk.rot(target),
             false => self.disk.truncate(target),
         };
@@ -113,7 +113,7 @@ impl Drive {
 }
 
 /// How long a sync takes on a disk that works, in milliseconds from and to.
-pub fn usual_sync(dice: &Dice) -> (u64, u64) {
-    let slowest = dice.of(&[0, 0, 1, 5]);
+pub fn usual_sync(rng: &Rng) -> (u64, u64) {
+    let slowest = rng.of(&[0, 0, 1, 5]);
     (0, slowest)
 }

@@ -6,11 +6,15 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-static STATE: AtomicU64 = AtomicU64::new(0x5eed);
+use flotilla_env::Rng;
+use flotilla_env::rng::mix;
+
+static SEED: AtomicU64 = AtomicU64::new(0x5eed);
+static RNG: Rng = Rng::new(0);
 
 /// Everything drawn from now on follows from this seed.
 pub fn seed(seed: u64) {
-    STATE.store(flotilla_sim::dice::mix(seed ^ 0xf107_111a), Ordering::SeqCst);
+    SEED.store(mix(seed ^ 0xf107_111a), Ordering::SeqCst);
 }
 
 /// libc's `getrandom(2)`: fills the buffer and says how much it filled.
@@ -23,8 +27,7 @@ pub unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) 
     // SAFETY: the caller promises that these bytes may be written.
     let bytes = unsafe { std::slice::from_raw_parts_mut(buffer, length) };
     for chunk in bytes.chunks_mut(8) {
-        let next = STATE.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::SeqCst);
-        let next = flotilla_sim::dice::mix(next).to_le_bytes();
+        let next = mix(RNG.next_u64() ^ SEED.load(Ordering::SeqCst)).to_le_bytes();
         chunk.copy_from_slice(&next[..chunk.len()]);
     }
     isize::try_from(length).unwrap_or(isize::MAX)

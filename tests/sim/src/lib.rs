@@ -14,46 +14,45 @@
 //!
 //! * The nodes and clients are production's, from the gRPC service down to the log: only clock, randomness, network and disk are
 //!   others. One tokio thread with paused time runs them all, so that a minute takes a second.
-//! * Everything follows from the seed, to the last message: one process runs one seed ([`farm`] starts many), and libc's
+//! * Everything follows from the seed, to the last message: one process runs one seed ([`runner`] starts many), and libc's
 //!   `getrandom` is answered from the seed too. Two runs of a seed have equal traces.
 //! * A failure prints the one line that runs it again, and [`shrink`] makes it smaller. [`matrix`] is the table of trouble at
-//!   each step of a move. [`wire`] is another, smaller simulation, with real HTTP/2 in it.
+//!   each step of a move. [`tcp`] is another, smaller simulation, with real HTTP/2 in it.
 //!
 //! Absent: processes. Memory is shared, and a node's work takes no time; but a node can be paused as a process can.
 
-mod anew;
 pub mod clock;
 pub mod counts;
-pub mod couriers;
-pub mod cuts;
-pub mod dice;
 pub mod disk;
 pub mod drive;
-mod echoes;
-pub mod farm;
+pub mod host;
 #[cfg(test)]
 mod idle_test;
 pub mod liveness;
-pub mod machine;
 pub mod matrix;
+pub mod migration_workload;
+pub mod monitor;
+pub mod mutants;
 pub mod nemesis;
 pub mod net;
 pub mod observe;
+pub mod output;
+pub mod partition;
 #[cfg(test)]
 mod pause_test;
 pub mod plan;
-pub mod plants;
-pub mod quiet;
-mod restores;
+pub mod quiescence;
+mod reset;
+mod restore_workload;
 pub mod run;
-pub mod say;
+pub mod runner;
 #[cfg(test)]
-mod scenes_test;
+mod scenarios_test;
 pub mod shrink;
 pub mod stage;
+mod stale_replay;
 pub mod store;
+pub mod tcp;
 pub mod trace;
 pub mod verdict;
-pub mod watch;
-pub mod wire;
 pub mod world;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use flotilla_checker::history::{ReplicaView, View};
 use flotilla_checker::invariants::converged::{Wanted, missing as unconverged};
-use flotilla_checker::record::{ReplicaView, View};
 use flotilla_proto::ctrl_v1::{Directory, GroupRecord, GroupState, ShardConfig};
 
 /// What keeps the cluster from having converged; nothing: it has.

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Parser;
-use flotilla_checker::record::Line;
-use flotilla_sim::farm::{self, Child, Farm, Summary};
+use flotilla_checker::history::Line;
 use flotilla_sim::plan::Overrides;
 use flotilla_sim::run::{self, Outcome};
-use flotilla_sim::{matrix, plants, say, shrink, stage};
+use flotilla_sim::runner::{self, Child, Farm, Summary};
+use flotilla_sim::{matrix, mutants, output, shrink, stage};
 
 // Not the server's: wiki/decisions/0018.
 #[global_allocator]
@@ -51,7 +51,7 @@ struct Options {
     #[command(flatten)]
     overrides: Overrides,
     #[command(flatten)]
-    plants: plants::PlantArguments,
+    mutants: mutants::MutantArguments,
     /// Write the record to this file.
     #[arg(long, requires = "seed")]
     record: Option<PathBuf>,
@@ -68,7 +68,7 @@ struct Options {
     #[arg(long, conflicts_with = "seed", default_value = "target/sim-pages")]
     pages: PathBuf,
     /// How many seconds of real time a seed may take.
-    #[arg(long, default_value_t = 300, conflicts_with = "plants")]
+    #[arg(long, default_value_t = 300, conflicts_with = "mutants")]
     patience: u64,
     /// Write what the nodes log to standard error.
     #[arg(long, requires = "seed")]
@@ -83,7 +83,7 @@ fn main() -> ExitCode {
     let done = match arguments.seed {
         Some(seed) if arguments.shrink => shrunk(&arguments, seed),
         Some(seed) => one(&arguments, seed),
-        None if arguments.plants.plants => plants::run(&arguments.plants),
+        None if arguments.mutants.mutants => mutants::run(&arguments.mutants),
         None if arguments.matrix => table(&arguments),
         None => many(&arguments),
     };
@@ -110,7 +110,7 @@ fn many(arguments: &Options) -> anyhow::Result<bool> {
     let minutes = arguments.minutes.map(|minutes| Duration::from_secs_f64(minutes.max(0.0) * 60.0));
     let until = minutes.map(|minutes| Instant::now() + minutes);
     let farm = Farm {
-        first: arguments.from.unwrap_or_else(farm::seed_of_the_day),
+        first: arguments.from.unwrap_or_else(runner::seed_of_the_day),
         seeds: arguments.seeds.or(until.is_none().then_some(20)),
         until,
         jobs: arguments.jobs,
@@ -118,9 +118,9 @@ fn many(arguments: &Options) -> anyhow::Result<bool> {
         failures: arguments.failures.clone(),
         child: child(arguments)?,
     };
-    say::line(format_args!("seeds from {}", farm.first));
+    output::line(format_args!("seeds from {}", farm.first));
     let harvest = farm.run();
-    say::line(harvest.words().trim_end());
+    output::line(harvest.words().trim_end());
     if !arguments.no_shrink
         && let Some(smallest) = shrink::shrink_first(&farm, &harvest, shrink::AFTER_MANY)
     {
@@ -129,7 +129,7 @@ fn many(arguments: &Options) -> anyhow::Result<bool> {
     let folder = &arguments.pages;
     let index = farm.write_pages(&harvest, folder);
     let index = index.with_context(|| format!("write pages to {}", folder.display()))?;
-    say::line(format_args!("pages: {}", index.display()));
+    output::line(format_args!("pages: {}", index.display()));
     Ok(harvest.is_good())
 }
 
@@ -137,14 +137,14 @@ fn table(arguments: &Options) -> anyhow::Result<bool> {
     let seed = arguments.from.unwrap_or(1);
     let (table, good) =
         matrix::run(&matrix::cells(), seed, &child(arguments)?, arguments.jobs, &arguments.failures);
-    say::line(table);
+    output::line(table);
     Ok(good)
 }
 
 fn shrunk(arguments: &Options, seed: u64) -> anyhow::Result<bool> {
     let smallest = shrink::shrink(&child(arguments)?, seed, &arguments.overrides, &arguments.failures);
     let Some(summary) = smallest else {
-        say::line(format_args!("seed {seed} does not fail"));
+        output::line(format_args!("seed {seed} does not fail"));
         return Ok(true);
     };
     tell_smallest(&summary);
@@ -152,9 +152,9 @@ fn shrunk(arguments: &Options, seed: u64) -> anyhow::Result<bool> {
 }
 
 fn tell_smallest(summary: &Summary) {
-    say::line(format_args!("the smallest: {}", summary.again));
+    output::line(format_args!("the smallest: {}", summary.again));
     for (by, what) in &summary.violations {
-        say::line(format_args!("  {by}: {what}"));
+        output::line(format_args!("  {by}: {what}"));
     }
 }
 
@@ -163,8 +163,8 @@ fn one(arguments: &Options, seed: u64) -> anyhow::Result<bool> {
         let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false);
         log.with_timer(stage::Simulated).with_max_level(tracing::Level::DEBUG).init();
     }
-    if let Some(bug) = &arguments.plants.plant {
-        plants::plant(bug)?;
+    if let Some(bug) = &arguments.mutants.mutant {
+        mutants::plant(bug)?;
     }
     entropy::seed(seed);
     stage::catch_panics();
@@ -172,7 +172,7 @@ fn one(arguments: &Options, seed: u64) -> anyhow::Result<bool> {
     let options =
         run::Options { seed, overrides: arguments.overrides.clone(), trace: arguments.trace.clone() };
     let outcome = match options.overrides.wire {
-        true => flotilla_sim::wire::run(seed, &options.overrides)?,
+        true => flotilla_sim::tcp::run(seed, &options.overrides)?,
         false => run::run(&options)?,
     };
     let good = outcome.violations.is_empty();
@@ -204,17 +204,17 @@ fn write(path: &Path, lines: &[Line]) -> anyhow::Result<()> {
 fn tell(arguments: &Options, seed: u64, outcome: &Outcome) -> anyhow::Result<()> {
     let summary = summary(arguments, seed, outcome);
     if arguments.summary {
-        say::line(format_args!("{}{}", farm::MARK, serde_json::to_string(&summary)?));
+        output::line(format_args!("{}{}", runner::MARK, serde_json::to_string(&summary)?));
         return Ok(());
     }
     for (name, count) in &summary.counts {
-        say::line(format_args!("  {name} {count}"));
+        output::line(format_args!("  {name} {count}"));
     }
     for violation in &outcome.violations {
-        say::line(format_args!("VIOLATION {}: {}", violation.by, violation.what));
+        output::line(format_args!("VIOLATION {}: {}", violation.by, violation.what));
     }
     let (acked, simulated) = (outcome.acked, outcome.simulated.as_secs_f64());
-    say::line(format_args!(
+    output::line(format_args!(
         "seed {seed}: {acked} operations acknowledged in {simulated:.1} simulated seconds, trace {}",
         summary.hash
     ));
@@ -223,7 +223,7 @@ fn tell(arguments: &Options, seed: u64, outcome: &Outcome) -> anyhow::Result<()>
 
 fn summary(arguments: &Options, seed: u64, outcome: &Outcome) -> Summary {
     let wrong = outcome.violations.iter();
-    let plant = arguments.plants.plant.as_ref().map(|bug| format!(" --plant {bug}"));
+    let plant = arguments.mutants.mutant.as_ref().map(|bug| format!(" --mutant {bug}"));
     Summary {
         seed,
         violations: wrong.map(|violation| (violation.by.clone(), violation.what.clone())).collect(),
@@ -247,8 +247,8 @@ fn watchdog(patience: Duration, seed: u64, overrides: &Overrides, for_programs: 
         let violations = vec![("stuck".to_owned(), what.clone())];
         let summary = Summary { seed, violations, again, ..Summary::default() };
         match serde_json::to_string(&summary) {
-            Ok(line) if for_programs => say::line(format_args!("{}{line}", farm::MARK)),
-            _ => say::line(format_args!("VIOLATION stuck: {what}")),
+            Ok(line) if for_programs => output::line(format_args!("{}{line}", runner::MARK)),
+            _ => output::line(format_args!("VIOLATION stuck: {what}")),
         }
         std::process::exit(1);
     });

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::record::Fault;
+use flotilla_checker::history::Fault;
 use flotilla_client::Client;
 use flotilla_env::failpoints::mark;
 use flotilla_node::Node;
@@ -16,10 +16,10 @@ use flotilla_types::{GroupId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::farm::{Child, Summary};
 use crate::net::{MachineId, Weather};
 use crate::observe;
 use crate::plan::{Overrides, Plan};
+use crate::runner::{Child, Summary};
 use crate::world::World;
 
 /// The parties of a move.

@@ -3,26 +3,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::record::Fault;
+use flotilla_checker::history::Fault;
 use flotilla_env::Random as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::clock::signed;
-use crate::cuts::{self, Cut};
-use crate::dice::Dice;
-use crate::echoes;
 use crate::net::{CLIENTS, MachineId};
 use crate::observe;
+use crate::partition::{self, Cut};
 use crate::plan::Class;
+use crate::stale_replay;
 use crate::world::World;
+use flotilla_env::Rng;
 
 /// How the count of faults that nobody met begins; the fault's kind follows.
 pub const UNMET: &str = "unmet_";
 
 /// Makes faults until `until`; returns when the last one is healed.
 pub async fn rage(world: Arc<World>, until: Instant) {
-    let dice = Arc::new(world.dice.fork("nemesis", 0));
+    let rng = Arc::new(world.rng.fork("nemesis", 0));
     let mut acts: Vec<Class> = world.plan.classes.iter().copied().filter(|class| acts(*class)).collect();
     // There is no rot on RocksDB.
     acts.retain(|class| *class != Class::Rot || !world.plan.rocks);
@@ -30,24 +30,24 @@ pub async fn rage(world: Arc<World>, until: Instant) {
     if world.plan.classes.contains(&Class::Network) {
         world.net.set_weather(world.plan.weather.clone());
         // Drawn apart, so that a seed stays what it was.
-        let dice = Arc::new(world.dice.fork("bad links", 0));
-        if dice.permille(500) {
-            running.spawn(One { world: world.clone(), dice, until }.spoil_links());
+        let rng = Arc::new(world.rng.fork("bad links", 0));
+        if rng.permille(500) {
+            running.spawn(One { world: world.clone(), rng, until }.spoil_links());
         }
-        let dice = world.dice.fork("late writes", 0);
-        if dice.permille(500) {
-            running.spawn(echoes::repeat_writes(world.clone(), dice, until));
+        let rng = world.rng.fork("late writes", 0);
+        if rng.permille(500) {
+            running.spawn(stale_replay::repeat_writes(world.clone(), rng, until));
         }
     }
     world.store.set_weather(world.plan.store.clone());
     let (low, high) = world.plan.fault_pause_ms;
-    while let Some(class) = dice.pick(&acts).copied() {
-        let pause = dice.millis(low, high);
+    while let Some(class) = rng.pick(&acts).copied() {
+        let pause = rng.millis(low, high);
         if Instant::now() + pause >= until {
             break;
         }
         sleep(pause).await;
-        let fault = One { world: world.clone(), dice: dice.clone(), until };
+        let fault = One { world: world.clone(), rng: rng.clone(), until };
         running.spawn(async move { fault.make(class).await });
     }
     tokio::time::sleep_until(until).await;
@@ -61,7 +61,7 @@ fn acts(class: Class) -> bool {
 
 struct One {
     world: Arc<World>,
-    dice: Arc<Dice>,
+    rng: Arc<Rng>,
     until: Instant,
 }
 
@@ -81,7 +81,7 @@ impl One {
 
     /// A duration, cut at the end of the faults.
     async fn wait(&self, low: u64, high: u64) {
-        let wait = self.dice.millis(low, high);
+        let wait = self.rng.millis(low, high);
         let left = self.until.saturating_duration_since(Instant::now());
         sleep(wait.min(left)).await;
     }
@@ -101,21 +101,21 @@ impl One {
     fn victims(&self) -> (Vec<MachineId>, &'static str) {
         let views = observe::look(&self.world, false);
         let gids: Vec<u64> = (0..=self.world.plan.groups.len() as u64).collect();
-        let gid = self.dice.of(&gids);
+        let gid = self.rng.of(&gids);
         let leader = observe::leader(&views, gid).map(|(node, _)| node);
         let hosts = observe::hosts(&views, gid);
-        let any = self.dice.of(&self.world.ids());
-        match self.dice.below(12) {
+        let any = self.rng.of(&self.world.ids());
+        match self.rng.below(12) {
             0..=3 => (vec![leader.unwrap_or(any)], "a leader"),
             4..=5 => {
                 let followers: Vec<_> = hosts.into_iter().filter(|node| Some(*node) != leader).collect();
-                (vec![self.dice.pick(&followers).copied().unwrap_or(any)], "a follower")
+                (vec![self.rng.pick(&followers).copied().unwrap_or(any)], "a follower")
             }
             6..=8 => (vec![any], "any node"),
             9 if !hosts.is_empty() => (hosts, "a whole group"),
             10 => {
                 let mut ids = self.world.ids();
-                self.dice.shuffle(&mut ids);
+                self.rng.shuffle(&mut ids);
                 ids.truncate(2);
                 (ids, "two nodes")
             }
@@ -125,24 +125,24 @@ impl One {
     }
 
     async fn crash(&self) {
-        if self.dice.permille(150) {
+        if self.rng.permille(150) {
             return self.roll().await;
         }
         let (victims, whom) = self.victims();
         let since = self.world.stopwatch.now_ns();
         // A killed process leaves what it wrote with the operating system; a power cut does not.
-        let killed = self.dice.permille(400) || self.world.plan.rocks;
-        if self.dice.permille(300) {
+        let killed = self.rng.permille(400) || self.world.plan.rocks;
+        if self.rng.permille(300) {
             // In the middle of whatever is being written.
-            victims.iter().for_each(|id| self.world.machine(*id).drive.cut_after(self.dice.range(0, 40)));
-            sleep(self.dice.millis(1, 100)).await;
+            victims.iter().for_each(|id| self.world.machine(*id).drive.cut_after(self.rng.range(0, 40)));
+            sleep(self.rng.millis(1, 100)).await;
         }
         let crashed: Vec<_> = victims.into_iter().filter(|id| self.world.crash(*id, killed)).collect();
         if crashed.is_empty() {
             return;
         }
         self.wait(20, 5_000).await;
-        let together = self.dice.permille(500);
+        let together = self.rng.permille(500);
         for id in &crashed {
             if !together {
                 self.wait(0, 1_000).await;
@@ -182,7 +182,7 @@ impl One {
             self.world.pause(*id, true);
         }
         let election = self.world.plan.settings.election_max_ms;
-        let times = self.dice.of(&[1, 4, 20]);
+        let times = self.rng.of(&[1, 4, 20]);
         self.wait(election * times / 2, election * times / 2 + 50).await;
         for id in &victims {
             self.world.pause(*id, false);
@@ -194,20 +194,20 @@ impl One {
     async fn partition(&self) {
         let views = observe::look(&self.world, false);
         let clients = (0..self.world.plan.clients as u64).map(|client| CLIENTS + client).collect::<Vec<_>>();
-        let cut = cuts::draw(&self.dice, &views, &self.world.plan, &clients);
+        let cut = partition::draw(&self.rng, &views, &self.world.plan, &clients);
         let held = || self.world.net.held(|from, to| cut.links.contains(&(from, to)));
         let (before, since) = (held(), self.world.stopwatch.now_ns());
         for (from, to) in &cut.first {
             self.world.net.block(*from, *to);
         }
         if !cut.first.is_empty() {
-            sleep(self.dice.millis(2, 100)).await;
+            sleep(self.rng.millis(2, 100)).await;
         }
         for (from, to) in &cut.links {
             self.world.net.block(*from, *to);
         }
         // Some connections notice at once, as with a firewall that rejects.
-        if self.dice.permille(200) {
+        if self.rng.permille(200) {
             cut.links.iter().for_each(|(from, to)| self.world.net.reset(*from, *to));
         }
         if self.world.plan.late_answers && !cut.first.is_empty() {
@@ -242,12 +242,12 @@ impl One {
         while Instant::now() < self.until {
             let (before, since) = (slowed(), self.world.stopwatch.now_ns());
             let ids = self.world.ids();
-            let bad = self.dice.of(&ids);
+            let bad = self.rng.of(&ids);
             let others = ids.iter().filter(|id| **id != bad);
             let links = others.flat_map(|other| [(bad, *other), (*other, bad)]);
-            let links: Vec<_> = links.filter(|_| self.dice.permille(600)).collect();
-            let slow = self.dice.millis(1, self.dice.of(&[5, 50, 300]));
-            let loss = self.dice.of(&[0, 50, 300]);
+            let links: Vec<_> = links.filter(|_| self.rng.permille(600)).collect();
+            let slow = self.rng.millis(1, self.rng.of(&[5, 50, 300]));
+            let loss = self.rng.of(&[0, 50, 300]);
             links.iter().for_each(|(from, to)| self.world.net.spoil(*from, *to, slow, loss));
             self.wait(1_000, 10_000).await;
             links.iter().for_each(|(from, to)| self.world.net.spoil(*from, *to, Duration::ZERO, 0));
@@ -259,18 +259,18 @@ impl One {
     }
 
     fn clock(&self) {
-        let id = self.dice.of(&self.world.ids());
-        let jump = signed(&self.dice, 5_000);
+        let id = self.rng.of(&self.world.ids());
+        let jump = signed(&self.rng, 5_000);
         self.world.machine(id).clock.jump(jump);
         let since = self.world.stopwatch.now_ns();
         self.note(since, "clock", &[id], format!("jumped by {jump} ms"), "set".to_owned());
     }
 
     async fn disk(&self) {
-        let id = self.dice.of(&self.world.ids());
+        let id = self.rng.of(&self.world.ids());
         let since = self.world.stopwatch.now_ns();
         let before = self.world.machine(id).drive.counts();
-        let (kind, detail) = self.world.spoil_disk(id, &self.dice);
+        let (kind, detail) = self.world.spoil_disk(id, &self.rng);
         self.wait(100, 4_000).await;
         self.world.mend_disk(id);
         let after = self.world.machine(id).drive.counts();
@@ -287,7 +287,7 @@ impl One {
         let refused = || self.world.store.counts().get("store_refused").copied().unwrap_or(0);
         let (before, since) = (refused(), self.world.stopwatch.now_ns());
         self.world.store.set_out(true);
-        self.wait(100, self.dice.of(&[500, 3_000, 15_000])).await;
+        self.wait(100, self.rng.of(&[500, 3_000, 15_000])).await;
         self.world.store.set_out(false);
         let evidence = happened(refused() - before, "requests found nobody");
         self.note(since, "store_out", &[], "nobody answers".to_owned(), evidence);
@@ -307,18 +307,18 @@ impl One {
             // Somebody else's fault has ended meanwhile and has started it.
             return;
         }
-        let before = echoes::registered(&self.world, id);
+        let before = stale_replay::registered(&self.world, id);
         let (kind, detail) = match class {
             Class::Wipe => ("wipe", self.world.wipe_disk(id)),
-            _ => ("rot", self.world.rot_disk(id, &self.dice)),
+            _ => ("rot", self.world.rot_disk(id, &self.rng)),
         };
         self.world.start(id);
         self.note(since, kind, &[id], detail.clone(), detail);
         // Drawn apart, so that a seed stays what it was.
-        let late = self.world.dice.fork("late registration", since);
+        let late = self.world.rng.fork("late registration", since);
         if let Some(before) = before.filter(|_| class == Class::Wipe && late.permille(300)) {
             sleep(late.millis(100, 3_000)).await;
-            echoes::register_late(&self.world, before).await;
+            stale_replay::register_late(&self.world, before).await;
         }
     }
 }

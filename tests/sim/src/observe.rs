@@ -1,13 +1,13 @@
 //! What the nodes say of themselves, as the record's views.
 
-use flotilla_checker::record::{ReplicaView, View};
+use flotilla_checker::history::{ReplicaView, View};
 use flotilla_node::Node;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_shardkv::api::freeze::FreezeProof;
 use flotilla_types::GroupId;
 use flotilla_workload::views;
 
-use crate::machine::Life;
+use crate::host::Life;
 use crate::net::MachineId;
 use crate::world::World;
 

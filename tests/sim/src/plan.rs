@@ -13,10 +13,10 @@ use flotilla_node::Settings;
 use flotilla_shardkv::KvLimits;
 use flotilla_workload as workload;
 
-use crate::dice::Dice;
 use crate::drive::usual_sync;
 use crate::net::Weather;
 use crate::store::StoreWeather;
+use flotilla_env::Rng;
 
 /// A class of faults. A run uses some of them, or none.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum)]
@@ -246,15 +246,15 @@ fn names(classes: &[Class]) -> String {
 impl Plan {
     /// The plan of a seed.
     pub fn draw(seed: u64, overrides: &Overrides) -> Self {
-        let dice = Dice::new(seed).fork("plan", 0);
-        let nodes = dice.range(3, 5);
-        let groups = (1..=dice.range(1, 3)).map(|gid| (gid, members(&dice, nodes))).collect::<Vec<_>>();
-        let groups_first = usize::try_from(dice.range(1, groups.len() as u64)).unwrap_or(1);
-        let shards = u32::try_from(dice.of(&[1, 2, 4, 6, 8, 12])).unwrap_or(4);
-        let settings = settings(&dice);
-        let carrying = dice.fork("carrying", 0);
+        let rng = Rng::new(seed).fork("plan", 0);
+        let nodes = rng.range(3, 5);
+        let groups = (1..=rng.range(1, 3)).map(|gid| (gid, members(&rng, nodes))).collect::<Vec<_>>();
+        let groups_first = usize::try_from(rng.range(1, groups.len() as u64)).unwrap_or(1);
+        let shards = u32::try_from(rng.of(&[1, 2, 4, 6, 8, 12])).unwrap_or(4);
+        let settings = settings(&rng);
+        let carrying = rng.fork("carrying", 0);
         let migrates = overrides.migrates.unwrap_or(carrying.permille(500));
-        let mut classes = classes(&dice);
+        let mut classes = classes(&rng);
         if migrates && !classes.is_empty() && carrying.permille(500) {
             classes.insert(Class::Store);
         }
@@ -265,12 +265,12 @@ impl Plan {
             false => StoreWeather::default(),
         };
         // What is asked otherwise changes nothing else of the seed.
-        let weather = if own_weather { weather(&dice) } else { weather(&dice.fork("weather", 0)) };
+        let weather = if own_weather { weather(&rng) } else { weather(&rng.fork("weather", 0)) };
         let weather = if classes.contains(&Class::Network) { weather } else { Weather::calm() };
-        let faults_for = Duration::from_millis(overrides.faults_ms.unwrap_or(dice.range(8_000, 25_000)));
-        let slowest = dice.of(&[500, 1_500, 4_000]);
-        let clients = usize::try_from(dice.range(2, 10)).unwrap_or(4);
-        let admins = usize::try_from(dice.of(&[0, 1, 1, 2, 3])).unwrap_or(1);
+        let faults_for = Duration::from_millis(overrides.faults_ms.unwrap_or(rng.range(8_000, 25_000)));
+        let slowest = rng.of(&[500, 1_500, 4_000]);
+        let clients = usize::try_from(rng.range(2, 10)).unwrap_or(4);
+        let admins = usize::try_from(rng.of(&[0, 1, 1, 2, 3])).unwrap_or(1);
         Self {
             seed,
             nodes,
@@ -287,17 +287,17 @@ impl Plan {
             fault_pause_ms: (slowest / 10, slowest),
             clients: overrides.clients.unwrap_or(clients),
             admins: overrides.admins.unwrap_or(admins),
-            load: load(&dice, seed),
-            sync_ms: usual_sync(&dice),
+            load: load(&rng, seed),
+            sync_ms: usual_sync(&rng),
             lying: overrides.lying,
             rocks: overrides.rocks,
             migrates,
             store,
-            small_parts: dice.fork("small parts", 0).permille(500),
-            restores: migrates && overrides.restores.unwrap_or(dice.fork("restoring", 0).permille(400)),
-            weakest: dice.range(1, nodes),
-            admin_pause: Duration::from_millis(50)..Duration::from_millis(dice.of(&[300, 1_500, 5_000])),
-            admin_weights: admin_weights(&dice),
+            small_parts: rng.fork("small parts", 0).permille(500),
+            restores: migrates && overrides.restores.unwrap_or(rng.fork("restoring", 0).permille(400)),
+            weakest: rng.range(1, nodes),
+            admin_pause: Duration::from_millis(50)..Duration::from_millis(rng.of(&[300, 1_500, 5_000])),
+            admin_weights: admin_weights(&rng),
         }
     }
 
@@ -319,66 +319,66 @@ impl Plan {
 }
 
 /// How often administrators do what; replicas change in a third of the seeds.
-pub(crate) fn admin_weights(dice: &Dice) -> [u32; 4] {
-    [1, 1, 3, 5 * u32::from(dice.fork("replica changes", 0).permille(333))]
+pub(crate) fn admin_weights(rng: &Rng) -> [u32; 4] {
+    [1, 1, 3, 5 * u32::from(rng.fork("replica changes", 0).permille(333))]
 }
 
 /// Three nodes of these many; now and then one or two would do as well, but only three survive a crash.
-fn members(dice: &Dice, nodes: u64) -> Vec<u64> {
+fn members(rng: &Rng, nodes: u64) -> Vec<u64> {
     let mut all: Vec<u64> = (1..=nodes).collect();
-    dice.shuffle(&mut all);
+    rng.shuffle(&mut all);
     all.truncate(3);
     all.sort_unstable();
     all
 }
 
-fn classes(dice: &Dice) -> BTreeSet<Class> {
-    match dice.below(5) {
+fn classes(rng: &Rng) -> BTreeSet<Class> {
+    match rng.below(5) {
         0 => BTreeSet::new(),
-        1 => dice.pick(&CLASSES[..DRAWN]).copied().into_iter().collect(),
+        1 => rng.pick(&CLASSES[..DRAWN]).copied().into_iter().collect(),
         _ => {
             // Each with the same chance, which differs from run to run.
-            let permille = dice.range(200, 800);
-            CLASSES[..DRAWN].iter().copied().filter(|_| dice.permille(permille)).collect()
+            let permille = rng.range(200, 800);
+            CLASSES[..DRAWN].iter().copied().filter(|_| rng.permille(permille)).collect()
         }
     }
 }
 
-fn settings(dice: &Dice) -> Settings {
-    let heartbeat_ms = dice.of(&[50, 100, 100, 200]);
-    let election_min_ms = heartbeat_ms * dice.range(3, 5);
+fn settings(rng: &Rng) -> Settings {
+    let heartbeat_ms = rng.of(&[50, 100, 100, 200]);
+    let election_min_ms = heartbeat_ms * rng.range(3, 5);
     Settings {
         heartbeat_ms,
         election_min_ms,
-        election_max_ms: election_min_ms * dice.range(14, 20) / 10,
-        snapshot_log_entries: dice.of(&[10, 20, 50, 100, 200_000]),
-        chunk_bytes: usize::try_from(dice.of(&[1, 64, 1024, 1 << 20])).unwrap_or(1024),
-        bulk_bytes_min: bulk_bytes_min(dice),
-        moves_max: usize::try_from(dice.of(&[1, 2, 4, 8])).unwrap_or(4),
+        election_max_ms: election_min_ms * rng.range(14, 20) / 10,
+        snapshot_log_entries: rng.of(&[10, 20, 50, 100, 200_000]),
+        chunk_bytes: usize::try_from(rng.of(&[1, 64, 1024, 1 << 20])).unwrap_or(1024),
+        bulk_bytes_min: bulk_bytes_min(rng),
+        moves_max: usize::try_from(rng.of(&[1, 2, 4, 8])).unwrap_or(4),
         block_cache_bytes: 1 << 20,
-        kv_limits: kv_limits(dice),
+        kv_limits: kv_limits(rng),
         ..Settings::default()
     }
 }
 
 /// Every piece of rows is a table, most are, or none.
-pub(crate) fn bulk_bytes_min(dice: &Dice) -> usize {
-    usize::try_from(dice.fork("bulk", 0).of(&[1, 100, 1 << 20])).unwrap_or(100)
+pub(crate) fn bulk_bytes_min(rng: &Rng) -> usize {
+    usize::try_from(rng.fork("bulk", 0).of(&[1, 100, 1 << 20])).unwrap_or(100)
 }
 
 /// In a fifth of the seeds shards forget retries within a run: by age, or for want of room.
-fn kv_limits(dice: &Dice) -> KvLimits {
-    let dice = dice.fork("sessions", 0);
-    match dice.below(10) {
-        0 => KvLimits { session_window_ms: dice.range(2_000, 8_000), ..KvLimits::default() },
-        1 => KvLimits { session_rows_max: dice.range(4, 16), ..KvLimits::default() },
+fn kv_limits(rng: &Rng) -> KvLimits {
+    let rng = rng.fork("sessions", 0);
+    match rng.below(10) {
+        0 => KvLimits { session_window_ms: rng.range(2_000, 8_000), ..KvLimits::default() },
+        1 => KvLimits { session_rows_max: rng.range(4, 16), ..KvLimits::default() },
         _ => KvLimits::default(),
     }
 }
 
-fn weather(dice: &Dice) -> Weather {
-    let slow = dice.of(&[200, 1_000, 5_000, 40_000]);
-    let some = |permille: &[u64]| dice.of(permille);
+fn weather(rng: &Rng) -> Weather {
+    let slow = rng.of(&[200, 1_000, 5_000, 40_000]);
+    let some = |permille: &[u64]| rng.of(permille);
     Weather {
         latency_us_min: slow / 5,
         latency_us_max: slow,
@@ -391,32 +391,32 @@ fn weather(dice: &Dice) -> Weather {
     }
 }
 
-fn store(dice: &Dice) -> StoreWeather {
+fn store(rng: &Rng) -> StoreWeather {
     StoreWeather {
-        slowest_ms: dice.of(&[0, 5, 50, 500]),
-        lose_permille: dice.of(&[0, 0, 10, 100]),
-        lose_answer_permille: dice.of(&[0, 10, 50, 200]),
-        error_permille: dice.of(&[0, 10, 50, 300]),
-        wrong_etag_permille: dice.of(&[0, 0, 10, 100]),
+        slowest_ms: rng.of(&[0, 5, 50, 500]),
+        lose_permille: rng.of(&[0, 0, 10, 100]),
+        lose_answer_permille: rng.of(&[0, 10, 50, 200]),
+        error_permille: rng.of(&[0, 10, 50, 300]),
+        wrong_etag_permille: rng.of(&[0, 0, 10, 100]),
         out: false,
     }
 }
 
-fn load(dice: &Dice, seed: u64) -> workload::Plan {
+fn load(rng: &Rng, seed: u64) -> workload::Plan {
     let usual = workload::Plan {
-        seed: dice.next_u64() ^ seed,
-        crew: usize::try_from(dice.range(2, 6)).unwrap_or(4),
-        append_keys: usize::try_from(dice.range(1, 6)).unwrap_or(4),
-        shared_keys: usize::try_from(dice.range(1, 6)).unwrap_or(4),
-        ops_per_key: dice.of(&[40, 100, 200]),
-        value_bytes: 8..dice.of(&[20, 100, 1_000]),
-        think: Duration::ZERO..Duration::from_millis(dice.of(&[40, 100, 200])),
+        seed: rng.next_u64() ^ seed,
+        crew: usize::try_from(rng.range(2, 6)).unwrap_or(4),
+        append_keys: usize::try_from(rng.range(1, 6)).unwrap_or(4),
+        shared_keys: usize::try_from(rng.range(1, 6)).unwrap_or(4),
+        ops_per_key: rng.of(&[40, 100, 200]),
+        value_bytes: 8..rng.of(&[20, 100, 1_000]),
+        think: Duration::ZERO..Duration::from_millis(rng.of(&[40, 100, 200])),
         batch_per_mille: 80,
         scan_per_mille: 15,
         expire_per_mille: 40,
         ..workload::Plan::default()
     };
-    if !dice.fork("hot", 0).permille(100) {
+    if !rng.fork("hot", 0).permille(100) {
         return usual;
     }
     // Everybody at two keys, with large values and hardly a pause.
@@ -428,8 +428,8 @@ fn load(dice: &Dice, seed: u64) -> workload::Plan {
 mod tests {
     use super::*;
 
-    /// One more draw from the plan's own dice shifts all later ones, and every seed of the corpus is another world. What is new takes a
-    /// [`Dice::fork`].
+    /// One more draw from the plan's own rng shifts all later ones, and every seed of the corpus is another world. What is new takes a
+    /// [`Rng::fork`].
     #[test]
     fn seeds_stay_what_they_were() {
         let drawn = |seed| {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use flotilla_checker::record::{End, Fault, Line, Operation, Run, Violation};
+use flotilla_checker::history::{End, Fault, Line, Operation, Run, Violation};
 use flotilla_client::Client;
 use flotilla_proto::ctrl_v1::NewGroup;
 use flotilla_workload::{AdminPlan, Admins, Load, Sink as _, Site, last_reads};
@@ -14,15 +14,15 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::couriers::Courier;
 use crate::matrix::Cell;
+use crate::migration_workload::Courier;
+use crate::monitor::Watch;
 use crate::net::Weather;
 use crate::plan::{Overrides, Plan};
 use crate::store::StoreWeather;
 use crate::trace::Trace;
-use crate::watch::Watch;
 use crate::world::World;
-use crate::{liveness, matrix, nemesis, observe, quiet, restores, stage, verdict};
+use crate::{liveness, matrix, nemesis, observe, quiescence, restore_workload, stage, verdict};
 
 /// How to run a seed.
 #[derive(Clone, Debug, Default)]
@@ -201,10 +201,10 @@ async fn phases(world: &Arc<World>, site: &Site, cell: Option<Cell>) -> Result<u
     read.map_err(|unread| Failed::new("liveness", unread))?;
     stage::enter("last convergence");
     converge(world, &client).await?;
-    quiet::leaks(world);
+    quiescence::leaks(world);
     if restores {
         count_jobs(world);
-        Box::pin(restores::come_back(world, site)).await?;
+        Box::pin(restore_workload::come_back(world, site)).await?;
     }
     Ok(healed_ns)
 }
@@ -319,7 +319,7 @@ fn finish(world: &Arc<World>, healed_ns: Option<u64>) -> Outcome {
         world.report(violation);
     }
     if healed_ns.is_some() {
-        quiet::gaps(world, &lines);
+        quiescence::gaps(world, &lines);
     }
     stage::panics(world.stopwatch.now_ns()).into_iter().for_each(|panic| world.report(panic));
     lines.extend(world.record.take());

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::farm::{Child, Farm, Harvest, Summary};
 use crate::plan::{Overrides, Plan};
-use crate::wire;
+use crate::runner::{Child, Farm, Harvest, Summary};
+use crate::tcp;
 
 /// How long the first failure of many seeds is made smaller.
 pub const AFTER_MANY: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ fn smallest(
         Child { patience, ..child.clone() }.run(seed, overrides, failures)
     };
     let wanted = best.kinds().into_iter().next()?;
-    crate::say::line(format_args!("{} fails by {wanted}: {}", best.again, first(&best, &wanted)));
+    crate::output::line(format_args!("{} fails by {wanted}: {}", best.again, first(&best, &wanted)));
     let mut smallest = overrides.clone();
     loop {
         let before = smallest.clone();
@@ -50,7 +50,7 @@ fn smallest(
                 return Some(best);
             }
             if summary.kinds().contains(&wanted) {
-                crate::say::line(format_args!("still fails: {}", summary.again));
+                crate::output::line(format_args!("still fails: {}", summary.again));
                 (smallest, best) = (candidate, summary);
                 break;
             }
@@ -69,7 +69,7 @@ fn first<'a>(summary: &'a Summary, kind: &str) -> &'a str {
 /// Runs that are a little smaller than this one, the largest steps first.
 fn smaller(seed: u64, now: &Overrides) -> Vec<Overrides> {
     if now.wire {
-        return shorter(now.faults_ms.unwrap_or_else(|| wire::faults_ms(seed)), now);
+        return shorter(now.faults_ms.unwrap_or_else(|| tcp::faults_ms(seed)), now);
     }
     let plan = Plan::draw(seed, now);
     let mut found = Vec::new();
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn on_the_wire_each_step_has_faults_for_a_shorter_time() {
         let mut now = Overrides { wire: true, ..Overrides::default() };
-        let mut times = vec![wire::faults_ms(1)];
+        let mut times = vec![tcp::faults_ms(1)];
         while let Some(step) = smaller(1, &now).into_iter().next() {
             times.push(step.faults_ms.expect("a time"));
             now = step;

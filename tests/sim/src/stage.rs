@@ -4,7 +4,7 @@
 use std::panic::PanicHookInfo;
 use std::sync::Weak;
 
-use flotilla_checker::record::Violation;
+use flotilla_checker::history::Violation;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 

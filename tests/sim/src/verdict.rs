@@ -1,11 +1,11 @@
 //! What is judged when a run is over.
 
+use flotilla_checker::history::{Fault, Operation, Outcome, Violation};
 use flotilla_checker::invariants::cut::{self, Dump};
-use flotilla_checker::invariants::substance::{self, Floor};
-use flotilla_checker::record::{Fault, Operation, Outcome, Violation};
+use flotilla_checker::invariants::non_vacuity::{self, Floor};
 use flotilla_checker::{Limits, judge_within, report, undecided};
 
-use crate::couriers;
+use crate::migration_workload;
 use crate::nemesis::UNMET;
 use crate::plan::Plan;
 use crate::world::World;
@@ -27,7 +27,7 @@ fn dumps(world: &World) -> Vec<Dump> {
     let end_ns = world.stopwatch.now_ns();
     let mut dumps = Vec::new();
     for carried in world.carried.lock().clone() {
-        match couriers::read_back(world, &carried, end_ns) {
+        match migration_workload::read_back(world, &carried, end_ns) {
             Some(Ok(dump)) => dumps.push(dump),
             Some(Err(why)) => world.violation("I11", format!("the dump of migration {}: {why}", carried.id)),
             None if carried.done_ns.is_some() => {

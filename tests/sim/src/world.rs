@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use flotilla_checker::history::{Event, Fault, Line, View, Violation};
 use flotilla_checker::invariants::Invariants;
-use flotilla_checker::record::{Event, Fault, Line, View, Violation};
 use flotilla_client::ClientOptions;
 use flotilla_env::failpoints::{Faults, site};
 use flotilla_env::{Environment, Spawner};
@@ -18,17 +18,17 @@ use flotilla_workload::{Memory, Sink as _, Site, Stopwatch};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::anew::Anew;
 use crate::clock::SimClock;
 use crate::counts::named;
-use crate::couriers::Carried;
-use crate::dice::Dice;
 use crate::drive::Drive;
-use crate::machine::{Alive, Life, Machine};
+use crate::host::{Alive, Life, Machine};
+use crate::migration_workload::Carried;
 use crate::net::{CLIENTS, MachineId, Port, SimNet, address};
 use crate::plan::{Class, Plan};
+use crate::reset::Anew;
 use crate::store::SimStore;
 use crate::trace::Trace;
+use flotilla_env::Rng;
 
 /// How many looks in a row an operator finds a node unwell before restarting it.
 const UNWELL: u32 = 6;
@@ -41,7 +41,7 @@ pub struct World {
     /// What was drawn.
     pub plan: Plan,
     /// Its randomness.
-    pub dice: Dice,
+    pub rng: Rng,
     /// Its network.
     pub net: Arc<SimNet>,
     /// Its object store.
@@ -66,8 +66,8 @@ pub struct World {
 impl World {
     /// A world in which nothing runs yet.
     pub fn new(plan: Plan, trace: Arc<Trace>, dir: PathBuf) -> Arc<Self> {
-        let dice = Dice::new(plan.seed).fork("world", 0);
-        let net = SimNet::new(dice.fork("net", 0), trace.clone());
+        let rng = Rng::new(plan.seed).fork("world", 0);
+        let net = SimNet::new(rng.fork("net", 0), trace.clone());
         let faults = match plan.classes.contains(&Class::Sites) {
             true => Faults::seeded(plan.seed),
             false => Faults::counting(),
@@ -77,14 +77,14 @@ impl World {
         }
         plan.favoured.iter().for_each(|site| faults.favour(site));
         let machine = |id| {
-            let drive = Drive::new(dir.join(format!("n{id}")), dice.fork("disk", id), &plan);
-            (id, Machine::new(Arc::new(SimClock::draw(&plan, &dice, &trace, id)), drive))
+            let drive = Drive::new(dir.join(format!("n{id}")), rng.fork("disk", id), &plan);
+            (id, Machine::new(Arc::new(SimClock::draw(&plan, &rng, &trace, id)), drive))
         };
         let machines = (1..=plan.nodes).map(machine).collect();
         Arc::new(Self {
-            store: SimStore::new(dice.fork("store", 0), trace.clone()),
+            store: SimStore::new(rng.fork("store", 0), trace.clone()),
             carried: Mutex::default(),
-            dice,
+            rng,
             net,
             record: Arc::default(),
             stopwatch: Stopwatch::start(),
@@ -124,13 +124,13 @@ impl World {
 
     /// The environment of a client. Its clock is a little off, like anybody's.
     pub fn client_world(&self, number: u64) -> Environment {
-        let dice = self.dice.fork("client", number);
-        let offset = i64::try_from(dice.range(0, 200)).unwrap_or(0) - 100;
+        let rng = self.rng.fork("client", number);
+        let offset = i64::try_from(rng.range(0, 200)).unwrap_or(0) - 100;
         // One client of the library after the other may have the same number; each is a session of its own.
         let again = self.trace.now_ns();
         Environment {
             clock: Arc::new(SimClock::new(self.trace.started(), offset, 0)),
-            random: Arc::new(self.dice.fork("client session", number).fork("at", again)),
+            random: Arc::new(self.rng.fork("client session", number).fork("at", again)),
             network: Arc::new(Port::new(self.net.clone(), CLIENTS + number, CancellationToken::new())),
             spawner: Spawner::default(),
             faults: Faults::none(),
@@ -250,8 +250,8 @@ impl World {
     }
 
     /// Trouble for a machine's disk: its class and what it is.
-    pub fn spoil_disk(&self, id: MachineId, dice: &Dice) -> (&'static str, String) {
-        self.machine(id).drive.spoil(dice)
+    pub fn spoil_disk(&self, id: MachineId, rng: &Rng) -> (&'static str, String) {
+        self.machine(id).drive.spoil(rng)
     }
 
     /// A machine's disk works again.
@@ -265,8 +265,8 @@ impl World {
     }
 
     /// Something on the disk of a machine that is down rots.
-    pub fn rot_disk(&self, id: MachineId, dice: &Dice) -> String {
-        self.machine(id).drive.rot(dice)
+    pub fn rot_disk(&self, id: MachineId, rng: &Rng) -> String {
+        self.machine(id).drive.rot(rng)
     }
 
     /// What somebody who looks after the cluster does: starts again what gave up, and replaces a disk that a node cannot start
@@ -326,7 +326,7 @@ impl World {
         let stores = self.store.door(id, token.clone());
         let env = Environment {
             clock: clock.clone(),
-            random: Arc::new(self.dice.fork("node", id).fork("life", life)),
+            random: Arc::new(self.rng.fork("node", id).fork("life", life)),
             network: Arc::new(Port::new(self.net.clone(), id, token.clone()).with_stores(stores)),
             spawner: Spawner::default(),
             faults: self.faults.clone(),

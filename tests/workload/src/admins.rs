@@ -11,8 +11,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::changes::draw;
-use crate::dice::Dice;
 use crate::site::Site;
+use flotilla_env::Rng;
 
 /// What administrators do.
 #[derive(Clone, Debug)]
@@ -90,26 +90,26 @@ struct One {
 
 impl One {
     async fn run(self, stop: CancellationToken) -> Committed {
-        let mut dice = Dice::fork(self.plan.seed, self.number);
+        let rng = Rng::new(self.plan.seed).fork("admins", self.number);
         let (mut client, mut committed) = (None, Committed::new());
         loop {
             tokio::select! {
                 () = stop.cancelled() => return committed,
-                () = sleep(dice.duration(self.plan.pause.clone())) => {}
+                () = sleep(rng.duration(self.plan.pause.clone())) => {}
             }
             if client.is_none() {
                 client = Box::pin(self.site.connect(self.number)).await.ok();
             }
             let Some(client) = &client else { continue };
-            if let Some(name) = self.one(client, &mut dice).await {
+            if let Some(name) = self.one(client, &rng).await {
                 *committed.entry(name).or_default() += 1;
             }
         }
     }
 
     /// Makes one change; gives its name if it was committed.
-    async fn one(&self, client: &Client, dice: &mut Dice) -> Option<&'static str> {
-        let change = draw(&self.plan, &client.config(), &client.directory(), dice)?;
+    async fn one(&self, client: &Client, rng: &Rng) -> Option<&'static str> {
+        let change = draw(&self.plan, &client.config(), &client.directory(), rng)?;
         let asked = change.ask(&client.admin()).await;
         let outcome = match &asked {
             Ok(config) => format!("configuration {config}"),

@@ -2,13 +2,13 @@
 
 use std::cmp::Ordering;
 
-use flotilla_checker::record::Event;
+use flotilla_checker::history::Event;
 use flotilla_client::{Admin, ClientError};
 use flotilla_proto::ctrl_v1::{Directory, GroupRecord, GroupState, NewGroup, ShardConfig};
 use flotilla_types::{GroupId, ShardId};
 
 use crate::admins::AdminPlan;
-use crate::dice::Dice;
+use flotilla_env::Rng;
 
 /// No replica is taken from a group that has no more than these: faults may destroy a disk, and the rest must be a majority.
 const REPLICAS_MIN: usize = 3;
@@ -96,26 +96,26 @@ pub(crate) fn draw(
     plan: &AdminPlan,
     config: &ShardConfig,
     directory: &Directory,
-    dice: &mut Dice,
+    rng: &Rng,
 ) -> Option<Change> {
     let live: Vec<u64> = live(directory).map(|group| group.gid).filter(|gid| *gid != 0).collect();
     let [join, leave, other, replicas] = plan.weights.map(u64::from);
-    let number = dice.below(join + leave + other + replicas);
+    let number = rng.below(join + leave + other + replicas);
     if number < join {
         let absent: Vec<_> = plan.groups.iter().filter(|(gid, _)| !live.contains(gid)).collect();
-        dice.pick(&absent).map(|(gid, nodes)| Change::Join(*gid, nodes.clone()))
+        rng.pick(&absent).map(|(gid, nodes)| Change::Join(*gid, nodes.clone()))
     } else if number < join + leave {
         let may = live.len() > plan.groups_min.max(1);
-        dice.pick(&live).filter(|_| may).map(|gid| Change::Leave(*gid))
+        rng.pick(&live).filter(|_| may).map(|gid| Change::Leave(*gid))
     } else if number < join + leave + other {
-        let shard = u32::try_from(dice.below(config.shards.len() as u64)).ok()?;
-        dice.pick(&live).map(|gid| Change::Move(shard, *gid))
+        let shard = u32::try_from(rng.below(config.shards.len() as u64)).ok()?;
+        rng.pick(&live).map(|gid| Change::Move(shard, *gid))
     } else {
-        match dice.below(6) {
-            0 => cancel(config, &live, dice),
-            1 => drain(directory, dice),
-            2 => transfer(directory, dice),
-            _ => place(directory, dice),
+        match rng.below(6) {
+            0 => cancel(config, &live, rng),
+            1 => drain(directory, rng),
+            2 => transfer(directory, rng),
+            _ => place(directory, rng),
         }
     }
 }
@@ -125,37 +125,37 @@ fn live(directory: &Directory) -> impl Iterator<Item = &GroupRecord> {
     directory.groups.iter().filter(|group| group.state() == GroupState::Live)
 }
 
-fn cancel(config: &ShardConfig, live: &[u64], dice: &mut Dice) -> Option<Change> {
+fn cancel(config: &ShardConfig, live: &[u64], rng: &Rng) -> Option<Change> {
     let shards: Vec<(u32, u64)> = (0..).zip(config.shards.iter().copied()).collect();
-    let (shard, owner) = *dice.pick(&shards)?;
+    let (shard, owner) = *rng.pick(&shards)?;
     let others: Vec<u64> = live.iter().copied().filter(|gid| *gid != owner).collect();
-    dice.pick(&others).map(|gid| Change::CancelMove(shard, *gid))
+    rng.pick(&others).map(|gid| Change::CancelMove(shard, *gid))
 }
 
 /// One node at a time, as far as this administrator knows.
-fn drain(directory: &Directory, dice: &mut Dice) -> Option<Change> {
+fn drain(directory: &Directory, rng: &Rng) -> Option<Change> {
     match directory.nodes.iter().find(|record| record.drained) {
         Some(drained) => Some(Change::Undrain(drained.node)),
-        None => dice.pick(&directory.nodes).map(|record| Change::Drain(record.node)),
+        None => rng.pick(&directory.nodes).map(|record| Change::Drain(record.node)),
     }
 }
 
-fn transfer(directory: &Directory, dice: &mut Dice) -> Option<Change> {
+fn transfer(directory: &Directory, rng: &Rng) -> Option<Change> {
     let groups: Vec<_> = live(directory).collect();
-    let group = dice.pick(&groups)?;
-    dice.pick(&group.replicas).map(|replica| Change::TransferLeader(group.gid, replica.node))
+    let group = rng.pick(&groups)?;
+    rng.pick(&group.replicas).map(|replica| Change::TransferLeader(group.gid, replica.node))
 }
 
 /// One replica more, one less, or one elsewhere.
-fn place(directory: &Directory, dice: &mut Dice) -> Option<Change> {
+fn place(directory: &Directory, rng: &Rng) -> Option<Change> {
     let groups: Vec<_> = live(directory).collect();
-    let group = dice.pick(&groups)?;
+    let group = rng.pick(&groups)?;
     let (gid, count) = (group.gid, group.replicas.len());
     let free = directory.nodes.iter().filter(|record| !record.drained && !group.is_on(record.node));
     let free: Vec<u64> = free.map(|record| record.node).collect();
-    match (count.cmp(&REPLICAS_MIN), dice.below(3)) {
+    match (count.cmp(&REPLICAS_MIN), rng.below(3)) {
         (Ordering::Less, _) | (Ordering::Equal, 0) => {
-            dice.pick(&free).map(|node| Change::AddReplica(gid, *node))
+            rng.pick(&free).map(|node| Change::AddReplica(gid, *node))
         }
         // The newest, so that two administrators who see the same take one away, and not two.
         (Ordering::Greater, 0 | 1) => {
@@ -163,8 +163,8 @@ fn place(directory: &Directory, dice: &mut Dice) -> Option<Change> {
             newest.map(|replica| Change::RemoveReplica(gid, replica.node))
         }
         _ => {
-            let from = dice.pick(&group.replicas)?.node;
-            dice.pick(&free).map(|to| Change::ReplaceReplica(gid, from, *to))
+            let from = rng.pick(&group.replicas)?.node;
+            rng.pick(&free).map(|to| Change::ReplaceReplica(gid, from, *to))
         }
     }
 }
@@ -192,7 +192,7 @@ mod tests {
         let config = ShardConfig { num: 1, shards: vec![1; 8] };
         let groups = (1..=3).map(|gid| (gid, vec![1, 2, 3])).collect();
         let plan = AdminPlan { groups, weights, ..AdminPlan::default() };
-        (0..500).filter_map(|seed| draw(&plan, &config, directory, &mut Dice::new(seed))).collect()
+        (0..500).filter_map(|seed| draw(&plan, &config, directory, &Rng::new(seed))).collect()
     }
 
     fn names(changes: &[Change]) -> BTreeSet<&'static str> {

@@ -9,13 +9,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use flotilla_checker::expiry;
-use flotilla_checker::record::{Action, Operation, Outcome, Text};
+use flotilla_checker::history::{Action, Operation, Outcome, Text};
 use flotilla_client::Client;
 
-use crate::dice::Dice;
 use crate::operate::{failure, operate, operation, written};
 use crate::site::Site;
 use crate::stopwatch::Stopwatch;
+use flotilla_env::Rng;
 
 /// A short life.
 const BRIEF: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(2);
@@ -44,10 +44,10 @@ pub(crate) async fn expire(
     who: u64,
     key: &str,
     token: &str,
-    dice: &mut Dice,
+    rng: &Rng,
 ) -> Operation {
-    let (end, ttl) = match dice.below(10) {
-        0 | 1 => (MARK, dice.duration(BRIEF)),
+    let (end, ttl) = match rng.below(10) {
+        0 | 1 => (MARK, rng.duration(BRIEF)),
         2 => (";", LONG),
         3 => {
             let action = Action::Put { value: format!("{token};").into_bytes().into() };

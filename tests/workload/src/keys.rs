@@ -4,8 +4,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use flotilla_types::shard_of_key;
 
-use crate::dice::Dice;
 use crate::plan::{OPS_PER_KEY_MAX, Plan};
+use flotilla_env::Rng;
 
 /// How many keys join another one in a batch, at most.
 const MATES_MAX: usize = 2;
@@ -66,9 +66,9 @@ impl Keys {
     }
 
     /// A key for one operation, which is counted.
-    pub fn draw(&self, dice: &mut Dice) -> Key {
+    pub fn draw(&self, rng: &Rng) -> Key {
         let mut places = self.places();
-        let at = usize::try_from(dice.below(self.usual as u64)).unwrap_or(0);
+        let at = usize::try_from(rng.below(self.usual as u64)).unwrap_or(0);
         self.take(&mut places, at, self.ops_max)
     }
 
@@ -78,7 +78,7 @@ impl Keys {
     }
 
     /// Some other keys of the same shard, if there are any, each for one operation.
-    pub fn mates(&self, key: &Key, shards: u32, dice: &mut Dice) -> Vec<Key> {
+    pub fn mates(&self, key: &Key, shards: u32, rng: &Rng) -> Vec<Key> {
         let shard = |name: &str| shard_of_key(name.as_bytes(), shards);
         let mut places = self.places();
         let is_mate = |at: &usize| {
@@ -87,15 +87,15 @@ impl Keys {
             ops < self.ops_max && name != key.name && shard(&name) == shard(&key.name)
         };
         let mut mates: Vec<usize> = (0..self.usual).filter(is_mate).collect();
-        dice.shuffle(&mut mates);
+        rng.shuffle(&mut mates);
         mates.truncate(MATES_MAX);
         mates.into_iter().map(|at| self.take(&mut places, at, self.ops_max)).collect()
     }
 
     /// A present key, and those that stand beside it in the order of keys.
-    pub fn row(&self, dice: &mut Dice) -> Row {
+    pub fn row(&self, rng: &Rng) -> Row {
         let places = self.places();
-        let at = usize::try_from(dice.below(places.len() as u64)).unwrap_or(0);
+        let at = usize::try_from(rng.below(places.len() as u64)).unwrap_or(0);
         let (kind, generation) = (self.kind(at), places[at].generation);
         let beside = (0..places.len()).filter(|at| self.kind(*at) == kind);
         Row {
@@ -151,9 +151,9 @@ mod tests {
         let plan = Plan { append_keys: 1, shared_keys: 2, ops_per_key: 7, ..Plan::default() };
         let keys = Keys::new(&plan, 3);
         assert!(keys.used().is_empty());
-        let (mut dice, mut seen) = (Dice::new(5), BTreeMap::<String, u64>::new());
+        let (rng, mut seen) = (Rng::new(5), BTreeMap::<String, u64>::new());
         for _ in 0..1000 {
-            let key = keys.draw(&mut dice);
+            let key = keys.draw(&rng);
             assert_eq!(key.append_only, key.name.starts_with('a'));
             *seen.entry(key.name).or_default() += 1;
         }
@@ -167,10 +167,10 @@ mod tests {
     fn mates_share_a_shard_and_are_counted() {
         let plan = Plan { append_keys: 4, shared_keys: 4, ops_per_key: 5, ..Plan::default() };
         let keys = Keys::new(&plan, 0);
-        let (mut dice, mut seen, mut found) = (Dice::new(3), BTreeMap::<String, u64>::new(), 0);
+        let (rng, mut seen, mut found) = (Rng::new(3), BTreeMap::<String, u64>::new(), 0);
         for _ in 0..200 {
-            let key = keys.draw(&mut dice);
-            let mates = keys.mates(&key, 2, &mut dice);
+            let key = keys.draw(&rng);
+            let mates = keys.mates(&key, 2, &rng);
             assert!(mates.len() <= MATES_MAX && !mates.contains(&key));
             found += mates.len();
             for key in mates.into_iter().chain([key]) {
@@ -186,7 +186,7 @@ mod tests {
         let plan = Plan { append_keys: 2, shared_keys: 3, ..Plan::default() };
         let keys = Keys::new(&plan, 7);
         let rows: BTreeMap<String, Vec<String>> =
-            (0..50).map(|seed| keys.row(&mut Dice::new(seed))).map(|row| (row.start, row.names)).collect();
+            (0..50).map(|seed| keys.row(&Rng::new(seed))).map(|row| (row.start, row.names)).collect();
         let named = |start: &str, ends: std::ops::Range<u64>| {
             (start.to_owned(), ends.map(|at| format!("{start}{at}")).collect::<Vec<_>>())
         };

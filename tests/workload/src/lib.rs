@@ -26,12 +26,12 @@
 //! Absent: batches that name a key twice, scans of keys alone, swaps with a time to live.
 
 mod admins;
+mod batch;
 mod changes;
 mod choose;
-mod dice;
 mod expire;
+mod final_reads;
 mod keys;
-mod last;
 mod load;
 mod operate;
 mod pace;
@@ -40,14 +40,12 @@ mod scan;
 mod sink;
 mod site;
 mod stopwatch;
-mod together;
 pub mod views;
 mod worker;
 
 pub use admins::{AdminPlan, Admins, Committed};
-pub use dice::Dice;
 pub use expire::is_brief;
-pub use last::{Unread, last_reads};
+pub use final_reads::{Unread, last_reads};
 pub use load::{Done, Load, Stalled};
 pub use plan::{CREW_MAX, Mix, OPS_PER_KEY_MAX, Plan};
 pub use sink::{Memory, Sink};

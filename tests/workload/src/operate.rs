@@ -1,6 +1,6 @@
 //! One operation through the client library, and how answers are written down.
 
-use flotilla_checker::record::{Action, Answer, Expected, Operation, Outcome, Text};
+use flotilla_checker::history::{Action, Answer, Expected, Operation, Outcome, Text};
 use flotilla_client::{Cas, Client, ClientError, Expected as Want, Read, Versioned, Written};
 
 use crate::stopwatch::Stopwatch;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_checker::record::{Action, Answer, Line, Operation, Outcome, Text, Violation};
+use flotilla_checker::history::{Action, Answer, Line, Operation, Outcome, Text, Violation};
 use flotilla_client::{Client, ClientError, ScanOptions, ScanRange, Versioned};
 use tokio::time::timeout;
 

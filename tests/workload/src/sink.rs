@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use flotilla_checker::record::Line;
+use flotilla_checker::history::Line;
 
 /// Takes the lines of a record. Called from many tasks, and never waited for: it must not block for long.
 pub trait Sink: Send + Sync + 'static {

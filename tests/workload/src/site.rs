@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use flotilla_checker::record::{Event, Line};
+use flotilla_checker::history::{Event, Line};
 use flotilla_client::{Client, ClientError, ClientOptions};
 use flotilla_env::Environment;
 

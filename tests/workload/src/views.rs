@@ -1,6 +1,6 @@
 //! What nodes say of themselves, in the words of the record.
 
-use flotilla_checker::record::{FreezeView, JobView, ReplicaView, ShardView};
+use flotilla_checker::history::{FreezeView, JobView, ReplicaView, ShardView};
 use flotilla_proto::kv_v1::{FreezeProof, ReplicaStatus, ShardPhase, ShardStatus};
 use flotilla_proto::migration_v1::Record;
 

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use flotilla_checker::record::{Line, Operation, Outcome};
+use flotilla_checker::history::{Line, Operation, Outcome};
 use flotilla_client::Client;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
+use crate::batch::together;
 use crate::choose::{Seen, action, actions};
-use crate::dice::Dice;
 use crate::expire::{end, expire};
 use crate::keys::Keys;
 use crate::load::Done;
@@ -18,7 +18,7 @@ use crate::pace::Pace;
 use crate::plan::Plan;
 use crate::scan::scan;
 use crate::site::Site;
-use crate::together::together;
+use flotilla_env::Rng;
 
 /// Between two attempts to connect.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,13 +46,13 @@ enum Kind {
 impl Worker {
     /// Works until it is told to stop; the operation in flight is waited for, so that the record holds it.
     pub async fn run(self) -> Done {
-        let mut dice = Dice::fork(self.plan.seed, self.number);
+        let rng = Rng::new(self.plan.seed).fork("worker", self.number);
         let (mut who, mut seen, mut done) = (self.site.new_client(), Seen::default(), Done::default());
         let mut client = self.connect().await;
         for at in 0..self.plan.ops_per_client.unwrap_or(u64::MAX) {
             let Some(connected) = &client else { break };
-            let (began, think) = (Instant::now(), dice.duration(self.plan.think.clone()));
-            let (kind, operations) = self.one(connected, who, at, &seen, &mut dice).await;
+            let (began, think) = (Instant::now(), rng.duration(self.plan.think.clone()));
+            let (kind, operations) = self.one(connected, who, at, &seen, &rng).await;
             if operations.iter().any(is_unknown) {
                 who = self.site.new_client();
             }
@@ -60,7 +60,7 @@ impl Worker {
             for operation in operations {
                 self.note(operation, &mut seen, &mut done);
             }
-            if dice.per_mille(self.plan.reconnect_per_mille) {
+            if rng.permille(self.plan.reconnect_per_mille) {
                 client = self.connect().await;
             }
             tokio::select! {
@@ -78,30 +78,30 @@ impl Worker {
         who: u64,
         at: u64,
         seen: &Seen,
-        dice: &mut Dice,
+        rng: &Rng,
     ) -> (Kind, Vec<Operation>) {
         let (plan, stopwatch) = (&self.plan, self.site.stopwatch());
         // The worker's number, since the ids of logical clients depend on the order of events.
         let token = format!("{}{}.{at}", plan.prefix, self.number);
-        let hasty = dice.per_mille(plan.hasty_per_mille).then(|| dice.duration(plan.hasty.clone()));
+        let hasty = rng.permille(plan.hasty_per_mille).then(|| rng.duration(plan.hasty.clone()));
         let timeout = hasty.map_or(client.timeout(), |timeout| timeout.max(Duration::from_micros(100)));
         let client = &client.with_timeout(timeout);
-        if dice.per_mille(plan.scan_per_mille) {
-            let (row, page) = (self.keys.row(dice), dice.within(1..6));
+        if rng.permille(plan.scan_per_mille) {
+            let (row, page) = (self.keys.row(rng), rng.within(1..6));
             let page = usize::try_from(page).unwrap_or(1);
             return (Kind::Scan, scan(client, &self.site, row, page).await);
         }
-        if dice.per_mille(plan.expire_per_mille) {
+        if rng.permille(plan.expire_per_mille) {
             let key = self.keys.expiring();
-            return (Kind::Expiring, vec![expire(client, stopwatch, who, &key.name, &token, dice).await]);
+            return (Kind::Expiring, vec![expire(client, stopwatch, who, &key.name, &token, rng).await]);
         }
-        let key = self.keys.draw(dice);
-        if dice.per_mille(plan.batch_per_mille) {
-            let mates = self.keys.mates(&key, client.directory().shards, dice);
-            let asked = actions(plan, [vec![key], mates].concat(), &token, seen, dice);
+        let key = self.keys.draw(rng);
+        if rng.permille(plan.batch_per_mille) {
+            let mates = self.keys.mates(&key, client.directory().shards, rng);
+            let asked = actions(plan, [vec![key], mates].concat(), &token, seen, rng);
             return (Kind::Batch, together(client, stopwatch, who, asked).await);
         }
-        let action = action(plan, &key, &token, seen, dice);
+        let action = action(plan, &key, &token, seen, rng);
         (Kind::Single, vec![operate(client, stopwatch, who, &key.name, action).await])
     }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_client::Client;
+use flotilla_env::Rng;
 use flotilla_types::{ShardId, shard_of_key};
-use flotilla_workload::Dice;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -15,9 +15,9 @@ use super::MovePlan;
 use crate::keys::{Distribution, Keys};
 use crate::pacer::Pacer;
 use crate::plan::Pace;
-use crate::tally::{Tally, histogram};
+use crate::stats::{Tally, histogram};
 use crate::value::{Token, Values};
-use crate::witness::{Ended, Registers};
+use crate::verify::{Ended, Registers};
 
 /// So many writes can be under way: within these bounds, enough for the schedule while each takes `WRITE_SECONDS`.
 const WRITERS: std::ops::RangeInclusive<u32> = 128..=1024;
@@ -213,11 +213,11 @@ impl GroupGaps {
 
 impl Shared {
     async fn write(self: Arc<Self>, id: u32) {
-        let mut dice = Dice::fork(u64::from(id), 7);
+        let rng = Rng::new(u64::from(id)).fork("prober", 7);
         let mut number = 0;
         while let Some(intended) = self.pacer.next().await {
             number += 1;
-            let token = Token { key: self.draw(&mut dice), client: id, number };
+            let token = Token { key: self.draw(&rng), client: id, number };
             let (key, value) = (self.keys.name(token.key), self.values.make(token));
             let writing = self.registers.begin_write(token, self.now());
             let result = self.client.put(key, value).await;
@@ -255,9 +255,9 @@ impl Shared {
         }
     }
 
-    fn draw(&self, dice: &mut Dice) -> u32 {
+    fn draw(&self, rng: &Rng) -> u32 {
         loop {
-            let key = self.keys.draw(dice);
+            let key = self.keys.draw(rng);
             if self.is_ours(key) {
                 return key;
             }

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::hiccups::Hiccups;
 use super::prober::{Checked, Seen};
 use super::{MovePlan, mb_per_s};
-use crate::contest::middle;
+use crate::compare::middle;
 
 /// One move. Of each pair, the first is the moving shard, the second all others.
 #[derive(Clone, Debug)]

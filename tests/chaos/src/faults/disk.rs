@@ -4,13 +4,13 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use flotilla_workload::Dice;
+use flotilla_env::Rng;
 use tokio::time::sleep;
 
 use super::trace::{SYNCS, Tracer};
-use super::{Class, Struck, rot};
-use crate::machine::disk::Disk;
-use crate::run::arena::Arena;
+use super::{Class, Struck, corruption};
+use crate::host::disk::Disk;
+use crate::run::context::Arena;
 
 /// So few bytes left is full.
 const FULL_BYTES: u64 = 64 * 1024;
@@ -18,23 +18,18 @@ const CANARY: &str = "canary";
 /// While all machines are off nothing happens: more of it shows nothing.
 const ALL_OFF_MAX: Duration = Duration::from_millis(500);
 
-pub(super) async fn strike(
-    class: Class,
-    arena: &Arena,
-    dice: &mut Dice,
-    hold: Duration,
-) -> Result<Option<Struck>> {
-    let node = arena.some_node(dice);
+pub(super) async fn strike(class: Class, arena: &Arena, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
+    let node = arena.some_node(rng);
     match class {
         Class::PowerLoss => power_loss(arena, &[node], hold).await,
         Class::PowerLossAll => power_loss(arena, &arena.fleet.ids(), hold.min(ALL_OFF_MAX)).await,
         Class::FullDisk => full(arena, node, hold).await,
         Class::IoError => {
-            let after = dice.within(1..6);
+            let after = rng.within(1..6);
             traced(arena, node, &format!("error=EIO:when={after}+"), hold, true).await
         }
         Class::SlowDisk => traced(arena, node, "delay_enter=100000", hold, false).await,
-        _ => rot::strike(class, arena, dice, hold).await,
+        _ => corruption::strike(class, arena, rng, hold).await,
     }
 }
 

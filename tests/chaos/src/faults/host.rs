@@ -4,13 +4,14 @@ use std::ffi::OsString;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
-use flotilla_workload::{CREW_MAX, Dice, Load, Plan};
+use flotilla_env::Rng;
+use flotilla_workload::{CREW_MAX, Load, Plan};
 use tokio::time::sleep;
 
 use super::{Class, Struck};
-use crate::machine::able::fake_clock;
-use crate::machine::cgroup::{Cgroup, Kind};
-use crate::run::arena::Arena;
+use crate::host::capabilities::fake_clock;
+use crate::host::cgroup::{Cgroup, Kind};
+use crate::run::context::Arena;
 
 const OVERLOAD_CLIENTS: usize = 60;
 /// A hundredth of a CPU, in thousandths: an idle node needs more.
@@ -18,27 +19,22 @@ const STARVED: u64 = 10;
 /// What a node may still allocate: next to nothing, since it has most of what it needs.
 const MEMORY_BYTES: u64 = 256 << 10;
 
-pub(super) async fn strike(
-    class: Class,
-    arena: &Arena,
-    dice: &mut Dice,
-    hold: Duration,
-) -> Result<Option<Struck>> {
+pub(super) async fn strike(class: Class, arena: &Arena, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
     if class == Class::Overload {
-        return overload(arena, dice, hold).await;
+        return overload(arena, rng, hold).await;
     }
-    let node = arena.some_node(dice);
+    let node = arena.some_node(rng);
     let Some(_claim) = arena.claim(&[node]) else { return Ok(None) };
     match class {
-        Class::Clock => clock(arena, node, dice, hold).await,
+        Class::Clock => clock(arena, node, rng, hold).await,
         Class::StarveCpu => limited(arena, node, Kind::Cpu, STARVED, hold).await,
         _ => limited(arena, node, Kind::Memory, MEMORY_BYTES, hold).await,
     }
 }
 
 /// The node is restarted with another clock, and after a while with the right one: two jumps.
-async fn clock(arena: &Arena, node: u64, dice: &mut Dice, hold: Duration) -> Result<Option<Struck>> {
-    let ahead = dice.pick(&[60, 5, 1, -1, -5]).copied().unwrap_or(5);
+async fn clock(arena: &Arena, node: u64, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
+    let ahead = rng.pick(&[60, 5, 1, -1, -5]).copied().unwrap_or(5);
     // Timers go by the monotonic clock, which no administrator can set; this leaves it alone.
     let variables: Vec<(OsString, OsString)> = vec![
         ("LD_PRELOAD".into(), fake_clock()?.into_os_string()),
@@ -63,8 +59,8 @@ async fn clock(arena: &Arena, node: u64, dice: &mut Dice, hold: Duration) -> Res
 }
 
 /// Far more clients than the cluster can serve at once: it must refuse or delay, and lose nothing.
-async fn overload(arena: &Arena, dice: &mut Dice, hold: Duration) -> Result<Option<Struck>> {
-    let seed = dice.next_u64();
+async fn overload(arena: &Arena, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
+    let seed = rng.next_u64();
     let plan = Plan {
         clients: OVERLOAD_CLIENTS,
         crew: CREW_MAX,

@@ -6,24 +6,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use flotilla_workload::Dice;
+use flotilla_env::Rng;
 
 use super::{Class, Struck};
 use crate::net::CLIENTS;
 use crate::net::filter::{Filter, Verb};
-use crate::net::mood::Mood;
-use crate::run::arena::Arena;
+use crate::net::link_faults::Mood;
+use crate::run::context::Arena;
 
 /// Directed links, from whom to whom.
 type Links = Vec<(u64, u64)>;
 
-pub(super) async fn strike(
-    class: Class,
-    arena: &Arena,
-    dice: &mut Dice,
-    hold: Duration,
-) -> Result<Option<Struck>> {
-    let Some((links, detail)) = which(class, arena, dice) else { return Ok(None) };
+pub(super) async fn strike(class: Class, arena: &Arena, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
+    let Some((links, detail)) = which(class, arena, rng) else { return Ok(None) };
     // Three nodes are a ring already.
     if links.is_empty() {
         return Ok(None);
@@ -64,10 +59,10 @@ async fn moody(arena: &Arena, links: &Links, mood: Mood, hold: Duration) -> Stri
 }
 
 /// Which links; none: it makes no sense now.
-fn which(class: Class, arena: &Arena, dice: &mut Dice) -> Option<(Links, String)> {
+fn which(class: Class, arena: &Arena, rng: &Rng) -> Option<(Links, String)> {
     let mut nodes = arena.fleet.ids();
-    dice.shuffle(&mut nodes);
-    let one = arena.some_node(dice);
+    rng.shuffle(&mut nodes);
+    let one = arena.some_node(rng);
     let others = nodes.iter().copied().filter(|node| *node != one);
     Some(match class {
         Class::Halves => {
@@ -80,7 +75,7 @@ fn which(class: Class, arena: &Arena, dice: &mut Dice) -> Option<(Links, String)
             (between(left, right), format!("{left:?} | {right:?}, node {bridge} hears both"))
         }
         Class::Ring => (ring(&nodes), format!("ring {nodes:?}")),
-        Class::OneWay if dice.per_mille(500) => {
+        Class::OneWay if rng.permille(500) => {
             (others.map(|other| (other, one)).collect(), format!("node {one} hears no other node"))
         }
         Class::OneWay => {
@@ -90,7 +85,7 @@ fn which(class: Class, arena: &Arena, dice: &mut Dice) -> Option<(Links, String)
         Class::CutPeers => {
             (between(&[one], &others.collect::<Vec<_>>()), format!("node {one} | other nodes"))
         }
-        Class::CutMovers => movers(arena, dice)?,
+        Class::CutMovers => movers(arena, rng)?,
         Class::Delay => (every(&nodes), "0 to 150 ms on every link".to_owned()),
         Class::Loss => (every(&nodes), "a tenth of the packets of every link".to_owned()),
         _ => {
@@ -124,10 +119,10 @@ fn ring(nodes: &[u64]) -> Links {
 }
 
 /// The nodes of a move's source and of its target, those of both left out. A move is started by the administrators.
-fn movers(arena: &Arena, dice: &mut Dice) -> Option<(Links, String)> {
+fn movers(arena: &Arena, rng: &Rng) -> Option<(Links, String)> {
     let picture = arena.picture();
     let mut groups = picture.groups();
-    dice.shuffle(&mut groups);
+    rng.shuffle(&mut groups);
     let mut pairs = groups.iter().flat_map(|source| groups.iter().map(move |target| (*source, *target)));
     pairs.find_map(|(source, target)| {
         let (here, there) = (picture.nodes_of(source), picture.nodes_of(target));

@@ -4,22 +4,22 @@
 //! really fired. Several strike at a time, each of another family. None goes beyond what must be survived: of disks that
 //! lose what was synced, never more than one until it is rebuilt.
 
+mod corruption;
+mod crash_points;
 mod disk;
 mod host;
 mod links;
-mod points;
 mod process;
-mod rot;
 mod trace;
 
 use std::time::Duration;
 
 use anyhow::Result;
-use flotilla_checker::record::Fault;
-use flotilla_workload::Dice;
+use flotilla_checker::history::Fault;
+use flotilla_env::Rng;
 
-use crate::machine::able::{Able, Need};
-use crate::run::arena::Arena;
+use crate::host::capabilities::{Able, Need};
+use crate::run::context::Arena;
 
 /// Kinds of faults that do not strike at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -125,15 +125,15 @@ impl Class {
     pub(crate) async fn strike(
         self,
         arena: &Arena,
-        dice: &mut Dice,
+        rng: &Rng,
         hold: Duration,
     ) -> Result<Option<(Self, Fault)>> {
         let at_ns = arena.stopwatch.now_ns();
         let struck = match self.family() {
-            Family::Process => Box::pin(process::strike(self, arena, dice, hold)).await?,
-            Family::Network => Box::pin(links::strike(self, arena, dice, hold)).await?,
-            Family::Disk => Box::pin(disk::strike(self, arena, dice, hold)).await?,
-            Family::Host => Box::pin(host::strike(self, arena, dice, hold)).await?,
+            Family::Process => Box::pin(process::strike(self, arena, rng, hold)).await?,
+            Family::Network => Box::pin(links::strike(self, arena, rng, hold)).await?,
+            Family::Disk => Box::pin(disk::strike(self, arena, rng, hold)).await?,
+            Family::Host => Box::pin(host::strike(self, arena, rng, hold)).await?,
         };
         Ok(struck.map(|Struck { nodes, detail, evidence, only }| {
             let (class, until_ns) = (only.unwrap_or(self), Some(arena.stopwatch.now_ns()));

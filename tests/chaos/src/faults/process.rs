@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use flotilla_workload::Dice;
+use flotilla_env::Rng;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use super::{Class, Struck, points};
-use crate::run::arena::Arena;
+use super::{Class, Struck, crash_points};
+use crate::run::context::Arena;
 
 /// The longest pause: ten election timeouts.
 const PAUSE_MAX: Duration = Duration::from_millis(6500);
@@ -17,28 +17,23 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 const STOP_MAX: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(2);
 
-pub(super) async fn strike(
-    class: Class,
-    arena: &Arena,
-    dice: &mut Dice,
-    hold: Duration,
-) -> Result<Option<Struck>> {
+pub(super) async fn strike(class: Class, arena: &Arena, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
     match class {
-        Class::Kill => kill(arena, vec![arena.some_node(dice)], hold).await,
+        Class::Kill => kill(arena, vec![arena.some_node(rng)], hold).await,
         Class::KillGroup => {
-            let Some(gid) = dice.pick(&arena.picture().groups()).copied() else { return Ok(None) };
+            let Some(gid) = rng.pick(&arena.picture().groups()).copied() else { return Ok(None) };
             kill(arena, arena.picture().nodes_of(gid).into_iter().collect(), hold).await
         }
         Class::KillAll => kill(arena, arena.fleet.ids(), hold).await,
         Class::KillControllers => {
             let mut nodes: Vec<u64> = arena.picture().nodes_of(0).into_iter().collect();
-            dice.shuffle(&mut nodes);
+            rng.shuffle(&mut nodes);
             nodes.truncate(nodes.len() / 2 + 1);
             if nodes.is_empty() { Ok(None) } else { kill(arena, nodes, hold).await }
         }
-        Class::KillCall => points::at_call(arena, dice, hold).await,
-        Class::KillInstall => points::in_install(arena, dice, hold).await,
-        Class::Pause => pause(arena, arena.some_node(dice), dice.duration(PAUSE_MIN..PAUSE_MAX)).await,
+        Class::KillCall => crash_points::at_call(arena, rng, hold).await,
+        Class::KillInstall => crash_points::in_install(arena, rng, hold).await,
+        Class::Pause => pause(arena, arena.some_node(rng), rng.duration(PAUSE_MIN..PAUSE_MAX)).await,
         _ => rolling(arena).await,
     }
 }

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use crate::machine::command::find;
+use crate::host::command::find;
 
 /// How long it may take to attach to all threads, and to let go of them.
 const ATTACH: Duration = Duration::from_millis(500);

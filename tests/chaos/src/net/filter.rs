@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result};
 
-use super::ground::Ground;
-use crate::machine::command::run;
+use super::topology::Ground;
+use crate::host::command::run;
 
 /// What becomes of packets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::ground::{Ground, Place};
-use super::mood::{Links, Mood};
+use super::link_faults::{Links, Mood};
 use super::pump::{Ends, carry};
+use super::topology::{Ground, Place};
 
 /// Before this node.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_workload::Dice;
+use flotilla_env::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::mood::{Link, Mood};
+use super::link_faults::{Link, Mood};
 
 /// The most bytes that travel as one piece.
 const PIECE_BYTES: usize = 64 * 1024;
@@ -30,8 +30,8 @@ pub(crate) struct Ends {
 pub(crate) async fn carry(mut near: TcpStream, mut far: TcpStream, ends: &Ends, seed: u64) {
     let cut = CancellationToken::new();
     let (mut forth, mut home) = (ends.there.mood(), ends.back.mood());
-    let there = Pump { link: ends.there.clone(), cut: cut.clone(), dice: Dice::fork(seed, 1) };
-    let back = Pump { link: ends.back.clone(), cut: cut.clone(), dice: Dice::fork(seed, 2) };
+    let there = Pump { link: ends.there.clone(), cut: cut.clone(), rng: Rng::new(seed).fork("pump", 1) };
+    let back = Pump { link: ends.back.clone(), cut: cut.clone(), rng: Rng::new(seed).fork("pump", 2) };
     let reset = {
         let (from_near, to_near) = near.split();
         let (from_far, to_far) = far.split();
@@ -61,7 +61,7 @@ async fn reset(mood: &mut watch::Receiver<Mood>) {
 struct Pump {
     link: Arc<Link>,
     cut: CancellationToken,
-    dice: Dice,
+    rng: Rng,
 }
 
 struct Piece {
@@ -72,8 +72,8 @@ struct Piece {
 impl Pump {
     async fn run(self, from: ReadHalf<'_>, to: WriteHalf<'_>) {
         let (sender, receiver) = mpsc::channel(PIECES_MAX);
-        let Self { link, cut, dice } = self;
-        tokio::join!(read(from, sender, &link, &cut, dice), write(to, receiver, &link, &cut));
+        let Self { link, cut, rng } = self;
+        tokio::join!(read(from, sender, &link, &cut, rng), write(to, receiver, &link, &cut));
     }
 }
 
@@ -82,7 +82,7 @@ async fn read(
     sender: mpsc::Sender<Piece>,
     link: &Link,
     cut: &CancellationToken,
-    mut dice: Dice,
+    rng: Rng,
 ) {
     let mut mood = link.mood();
     let mut buffer = vec![0; PIECE_BYTES];
@@ -96,7 +96,7 @@ async fn read(
             }
         };
         let delay = match &*mood.borrow() {
-            Mood::Late(range) => dice.duration(range.clone()),
+            Mood::Late(range) => rng.duration(range.clone()),
             _ => Duration::ZERO,
         };
         if !delay.is_zero() {

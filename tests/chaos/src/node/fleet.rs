@@ -12,12 +12,12 @@ use anyhow::{Context, Result, ensure};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::held::Held;
 use super::process::{Plan, Process};
-use crate::machine::disk::{Disk, text};
-use crate::net::ground::{Ground, Place};
-use crate::net::mood::Links;
+use super::resources::Held;
+use crate::host::disk::{Disk, text};
+use crate::net::link_faults::Links;
 use crate::net::proxy::Proxy;
+use crate::net::topology::{Ground, Place};
 
 /// How long a process may take to listen.
 const LISTEN_MAX: Duration = Duration::from_secs(60);

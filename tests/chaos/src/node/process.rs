@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
-use crate::machine::command::find;
+use crate::host::command::find;
 
 /// How long a polite stop may take.
 const STOP_MAX: Duration = Duration::from_secs(30);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_checker::record::JobView;
+use flotilla_checker::history::JobView;
 use flotilla_env::Environment;
 use flotilla_env::net::Lane;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_checker::history::{Event, JobView, Line, ReplicaView, View, Violation};
 use flotilla_checker::invariants::bounds::{Bounds, Limit};
-use flotilla_checker::record::{Event, JobView, Line, ReplicaView, View, Violation};
 use flotilla_env::Environment;
 use flotilla_proto::kv_v1::GetStatusResponse;
 use flotilla_workload::{Sink, Stopwatch, views};

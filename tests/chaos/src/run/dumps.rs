@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
+use flotilla_checker::history::Text;
 use flotilla_checker::invariants::cut::Dump;
-use flotilla_checker::record::Text;
 use flotilla_dump::RowKind;
 use flotilla_objstore::{Location, Patience, Piece, Target};
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flotilla_checker::history::{Fault, Line, Operation, Violation};
 use flotilla_checker::invariants::gaps;
-use flotilla_checker::record::{Fault, Line, Operation, Violation};
 
 use crate::faults::Class;
 
@@ -157,7 +157,7 @@ fn silence(acks: &[u64], from: u64, to: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_checker::record::{Action, Answer, Outcome, ReplicaView, ShardView, View};
+    use flotilla_checker::history::{Action, Answer, Outcome, ReplicaView, ShardView, View};
 
     use super::*;
 

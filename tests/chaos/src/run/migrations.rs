@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use flotilla_checker::invariants::cut::Dump;
-use flotilla_workload::Dice;
+use flotilla_env::Rng;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::dumps::{self, Asked};
 use super::recorder::Recorder;
-use crate::machine::command::run;
+use crate::host::command::run;
 
 /// Between two migrations, and until one is called off that will be.
 const REST: std::ops::Range<Duration> = Duration::ZERO..Duration::from_secs(3);
@@ -119,7 +119,8 @@ impl Migrations {
             asked: Mutex::default(),
         });
         let stop = CancellationToken::new();
-        let task = tokio::spawn(always(hand.clone(), Dice::fork(plan.seed, 3), stop.clone()));
+        let task =
+            tokio::spawn(always(hand.clone(), Rng::new(plan.seed).fork("migrations", 3), stop.clone()));
         Ok(Self { stop, task, hand, _forward: forward })
     }
 
@@ -141,18 +142,18 @@ impl Migrations {
 }
 
 /// One migration after the other.
-async fn always(hand: Arc<Hand>, mut dice: Dice, stop: CancellationToken) -> BTreeMap<String, u64> {
+async fn always(hand: Arc<Hand>, rng: Rng, stop: CancellationToken) -> BTreeMap<String, u64> {
     let mut ended = BTreeMap::new();
     for number in 1.. {
         tokio::select! {
             () = stop.cancelled() => break,
-            () = sleep(dice.duration(REST)) => {}
+            () = sleep(rng.duration(REST)) => {}
         }
         let until = ["pinned", "dumped", "uploaded", "done"];
-        let until = dice.pick(&until).copied().unwrap_or("dumped");
+        let until = rng.pick(&until).copied().unwrap_or("dumped");
         // Refused or not heard of: what there is, is waited for all the same.
         drop(hand.begin(&number.to_string(), until, DRAIN_MAX).await);
-        let patience = if dice.per_mille(400) { dice.duration(CALLED_OFF) } else { UNDER_WAY_MAX };
+        let patience = if rng.permille(400) { rng.duration(CALLED_OFF) } else { UNDER_WAY_MAX };
         let state = tokio::select! {
             () = stop.cancelled() => break,
             state = hand.ended(patience) => state,

@@ -7,14 +7,14 @@
 //!        --> verdicts, service, report                 (verdict, gaps)
 //! ```
 
-pub(crate) mod arena;
-mod birth;
+pub(crate) mod context;
 mod dumps;
-mod finale;
+mod final_checks;
 pub(crate) mod gaps;
 pub(crate) mod migrations;
 mod nemesis;
 pub(crate) mod recorder;
+mod setup;
 mod verdict;
 
 use std::collections::BTreeMap;
@@ -22,21 +22,22 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::Result;
+use flotilla_checker::history::{End, Line};
 use flotilla_checker::invariants::cut::Dump;
-use flotilla_checker::record::{End, Line};
-use flotilla_workload::{Admins, Committed, Dice, Done, Load, Sink};
+use flotilla_env::Rng;
+use flotilla_workload::{Admins, Committed, Done, Load, Sink};
 use tokio::time::{Instant, sleep};
 
 use crate::faults::Class;
-use crate::machine::able::Able;
-use crate::machine::sweep::Tag;
-use crate::node::held::Held;
+use crate::host::capabilities::Able;
+use crate::host::cleanup::Tag;
+use crate::node::resources::Held;
 use crate::{Options, Outcome};
-use arena::Arena;
-use birth::{Born, Choices};
+use context::Arena;
 use gaps::Service;
 use migrations::Migrations;
 use nemesis::Nemesis;
+use setup::{Born, Choices};
 
 /// Runs. What is wrong with the cluster is in the outcome; an error means that the run itself failed.
 pub(crate) async fn run(options: &Options, able: &Able, tag: &Tag) -> Result<Outcome> {
@@ -44,7 +45,7 @@ pub(crate) async fn run(options: &Options, able: &Able, tag: &Tag) -> Result<Out
         migrations::look(store).await?;
     }
     let choices = Choices::draw(options, able);
-    let mut born = Box::pin(birth::bear(options, &choices, tag)).await?;
+    let mut born = Box::pin(setup::bear(options, &choices, tag)).await?;
     let lived = Box::pin(live(options, &choices, &born)).await?;
     born.watching.abort();
     // It may be writing a line, and the record is to be read.
@@ -90,7 +91,7 @@ async fn live(options: &Options, choices: &Choices, born: &Born) -> Result<Lived
     let Born { arena, site, watcher, held, .. } = born;
     let load = Load::start(choices.load(options), site);
     let admins = options.moves.then(|| Admins::start(choices.admins(options), site));
-    load.more(50, birth::BIRTH_MAX).await?;
+    load.more(50, setup::BIRTH_MAX).await?;
     // What the load comes to shows before faults strike, and before migrations stop writes.
     sleep(gaps::CALM).await;
     let migrations = carry(options, born).await?;
@@ -99,7 +100,7 @@ async fn live(options: &Options, choices: &Choices, born: &Born) -> Result<Lived
         load: &load,
         classes: choices.classes.clone(),
         each: options.each,
-        dice: Dice::fork(options.seed, 1),
+        rng: Rng::new(options.seed).fork("nemesis", 1),
         voice: options.voice.clone(),
         struck: BTreeMap::new(),
         missed: BTreeMap::new(),
@@ -108,7 +109,7 @@ async fn live(options: &Options, choices: &Choices, born: &Born) -> Result<Lived
     Box::pin(nemesis.run(began + options.length)).await;
     let (faulty, struck) = (began.elapsed(), std::mem::take(&mut nemesis.struck));
     (options.voice)("all is healed; waiting until everything is back, settled and equal");
-    finale::healed(arena).await;
+    final_checks::healed(arena).await;
     let healed_ns = arena.stopwatch.now_ns();
     let changes = match admins {
         Some(admins) => admins.stop().await,
@@ -121,8 +122,8 @@ async fn live(options: &Options, choices: &Choices, born: &Born) -> Result<Lived
     };
     let done = load.stop().await;
     let keys = [done.keys.clone(), arena.take_keys()].concat();
-    Box::pin(finale::settle(arena, site, watcher, choices.shards, keys)).await;
-    let held = [*held, finale::let_go(arena, *held).await];
+    Box::pin(final_checks::settle(arena, site, watcher, choices.shards, keys)).await;
+    let held = [*held, final_checks::let_go(arena, *held).await];
     Ok(Lived { done, changes, migrations, dumps, struck, faulty, healed_ns, held })
 }
 

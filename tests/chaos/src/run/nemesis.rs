@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_checker::record::{Fault, Line};
-use flotilla_workload::{Dice, Load, Sink};
+use flotilla_checker::history::{Fault, Line};
+use flotilla_env::Rng;
+use flotilla_workload::{Load, Sink};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::arena::Arena;
+use super::context::Arena;
 use crate::Voice;
 use crate::faults::{Class, Family};
 
@@ -31,7 +32,7 @@ pub(crate) struct Nemesis<'a> {
     pub classes: Vec<Class>,
     /// Go on until each of them has struck.
     pub each: bool,
-    pub dice: Dice,
+    pub rng: Rng,
     pub voice: Voice,
     /// How often each class has struck.
     pub struck: BTreeMap<Class, u64>,
@@ -49,7 +50,7 @@ impl Nemesis<'_> {
             || (self.each && !self.waiting().is_empty() && Instant::now() < until + EACH_MAX)
         {
             self.episode().await;
-            let rest = self.dice.duration(REST);
+            let rest = self.rng.duration(REST);
             sleep(rest).await;
         }
         for class in self.waiting().into_iter().filter(|_| self.each) {
@@ -67,10 +68,10 @@ impl Nemesis<'_> {
         let (began, acked) = (Instant::now(), self.load.acked());
         let classes = self.draw();
         let strikes = classes.iter().map(|class| {
-            let mut dice = Dice::new(self.dice.next_u64());
-            let hold = dice.duration(HOLD);
+            let rng = Rng::new(self.rng.next_u64());
+            let hold = rng.duration(HOLD);
             let arena = self.arena;
-            async move { (*class, class.strike(arena, &mut dice, hold).await) }
+            async move { (*class, class.strike(arena, &rng, hold).await) }
         });
         let strikes: Vec<_> = strikes.collect();
         let mut words = Vec::new();
@@ -99,14 +100,14 @@ impl Nemesis<'_> {
 
     /// One to three classes of different families, those first that have struck least.
     fn draw(&mut self) -> Vec<Class> {
-        let count = match self.dice.below(10) {
+        let count = match self.rng.below(10) {
             0..5 => 1,
             5..8 => 2,
             _ => 3,
         };
         let count = if self.each { count.max(2) } else { count };
         let mut classes = self.classes.clone();
-        self.dice.shuffle(&mut classes);
+        self.rng.shuffle(&mut classes);
         let times = |of: &BTreeMap<Class, u64>, class: &Class| of.get(class).copied().unwrap_or(0);
         classes.sort_by_key(|class| times(&self.struck, class) + times(&self.missed, class) / TRIES);
         let mut drawn: BTreeMap<Family, Class> = BTreeMap::new();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, ensure};
-use flotilla_checker::record::{Event, Line, Operation, Outcome, Violation};
+use flotilla_checker::history::{Event, Line, Operation, Outcome, Violation};
 use flotilla_checker::{expiry, read};
 use flotilla_workload::{Sink, Stopwatch};
 

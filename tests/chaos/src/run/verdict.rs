@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
+use flotilla_checker::history::{Event, Fault, Line, Operation, ReplicaView, Text, View, Violation};
 use flotilla_checker::invariants::Invariants;
 use flotilla_checker::invariants::cut::{self, Dump};
-use flotilla_checker::invariants::substance::{self, Floor};
-use flotilla_checker::record::{Event, Fault, Line, Operation, ReplicaView, Text, View, Violation};
+use flotilla_checker::invariants::non_vacuity::{self, Floor};
 use flotilla_checker::{Limits, Verdict, Verdicts, judge_within, undecided};
 use flotilla_types::shard_of_key;
 use flotilla_workload::Sink;

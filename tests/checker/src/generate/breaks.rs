@@ -1,6 +1,6 @@
 //! Ways to break a promise.
 
-use crate::record::{Action, Answer, Expected};
+use crate::history::{Action, Answer, Expected};
 use crate::text::Text;
 
 use super::store::{Past, Store, fits};

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::record::{Action, Expected, Operation, Outcome};
+use crate::history::{Action, Expected, Operation, Outcome};
 use crate::text::Text;
 
 use super::breaks::{Asked, Fate};
-use super::rng::Rng;
 use super::store::Store;
 use super::{Break, Shape};
+use flotilla_env::Rng;
 
 /// The longest way to the store or back.
 const LATENCY_NS_MAX: u64 = 2_000_000;
@@ -17,7 +17,7 @@ const LATE_NS_MAX: u64 = 50_000_000;
 
 /// Runs it: the history, and whether the break happened.
 pub(super) fn run(seed: u64, shape: &Shape, how: Option<Break>) -> (Vec<Operation>, bool) {
-    let mut rng = Rng::new(seed);
+    let rng = Rng::new(seed);
     let from = rng.index(shape.operations.max(2) / 2);
     let mut run = Run {
         store: Store::new(shape.shards),
@@ -93,7 +93,7 @@ impl Run {
     fn call(&mut self, client: u64) {
         let number = self.calls;
         self.calls += 1;
-        if self.rng.per_mille(self.shape.moved_per_mille) {
+        if self.rng.permille(self.shape.moved_per_mille) {
             let shard = self.rng.index(self.shape.shards as usize);
             self.store.move_shard(shard);
         }
@@ -110,7 +110,7 @@ impl Run {
             self.note(client, &asked, None, Outcome::Unknown { why: "the answer was lost".to_owned() });
             self.new_client();
             let late = self.now + 1 + self.rng.below(LATE_NS_MAX);
-            if self.rng.per_mille(600) {
+            if self.rng.permille(600) {
                 self.schedule(late, Step::Act { client, asked });
             }
             return;
@@ -119,9 +119,9 @@ impl Run {
     }
 
     fn fate(&mut self) -> Fate {
-        if self.rng.per_mille(self.shape.unknown_per_mille) {
+        if self.rng.permille(self.shape.unknown_per_mille) {
             Fate::Unknown
-        } else if self.rng.per_mille(self.shape.failed_per_mille) {
+        } else if self.rng.permille(self.shape.failed_per_mille) {
             Fate::Failed
         } else {
             Fate::Answered
@@ -140,24 +140,24 @@ impl Run {
 
     fn action(&mut self, key: &Text, is_log: bool, number: usize) -> Action {
         let word = Text::from(format!("{number};"));
-        let dice = self.rng.below(100);
+        let rng = self.rng.below(100);
         if is_log {
             let is_short = self.store.rows.get(key).is_none_or(|row| row.value.len() < 1000);
             let reads = if is_short { 30 } else { 1 };
-            return if dice < reads { Action::Get } else { Action::Append { value: word } };
+            return if rng < reads { Action::Get } else { Action::Append { value: word } };
         }
-        match dice {
+        match rng {
             0..40 => Action::Get,
             40..65 => Action::Append { value: word },
             65..78 => Action::Put { value: word },
             78..86 => Action::Delete,
-            _ => Action::Swap { expected: self.expected(key), new: (dice != 99).then_some(word) },
+            _ => Action::Swap { expected: self.expected(key), new: (rng != 99).then_some(word) },
         }
     }
 
     fn expected(&mut self, key: &Text) -> Expected {
         match self.seen.get(key).cloned() {
-            Some((Some(_), version)) if self.rng.per_mille(300) => Expected::Version(version),
+            Some((Some(_), version)) if self.rng.permille(300) => Expected::Version(version),
             Some((Some(value), _)) => Expected::Value(value),
             Some((None, _)) | None => Expected::Absent,
         }
@@ -197,7 +197,7 @@ impl Run {
         self.schedule(again, Step::Call { client });
     }
 
-    fn answer(&mut self, asked: &Asked) -> Option<crate::record::Answer> {
+    fn answer(&mut self, asked: &Asked) -> Option<crate::history::Answer> {
         let due = self.how.filter(|(_, from)| self.broken.is_none() && self.calls > *from);
         if let Some(answer) = due.and_then(|(how, _)| self.store.act_wrongly(how, asked)) {
             self.broken = Some(asked.key.clone());

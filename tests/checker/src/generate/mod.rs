@@ -14,13 +14,11 @@
 
 mod breaks;
 mod clients;
-mod rng;
 mod store;
 
 pub use breaks::Break;
-pub use rng::Rng;
 
-use crate::record::Operation;
+use crate::history::Operation;
 
 /// What a history is like.
 #[derive(Clone, Copy, PartialEq, Debug)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotilla_types::shard_of_key;
 
-use crate::record::{Action, Answer, Expected};
+use crate::history::{Action, Answer, Expected};
 use crate::text::Text;
 
 /// How many states of a key are remembered.

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::record::Violation;
+use crate::history::Violation;
 
 /// The limit of one kind of measurement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::{Invariant, Member, running, violation};
-use crate::record::{ReplicaView, View, Violation};
+use crate::history::{ReplicaView, View, Violation};
 
 /// The latest indices of each replica.
 #[derive(Default)]

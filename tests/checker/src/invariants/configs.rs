@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::{Invariant, Member, running, violation};
-use crate::record::{ReplicaView, View, Violation};
+use crate::history::{ReplicaView, View, Violation};
 
 /// The latest numbers of each replica.
 #[derive(Default)]

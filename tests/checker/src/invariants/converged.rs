@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::key_space;
-use crate::record::{ReplicaView, View};
+use crate::history::{ReplicaView, View};
 
 /// What a cluster shall have become.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::record::{Action, Answer, Expected, Operation, Outcome, Text, Violation};
+use crate::history::{Action, Answer, Expected, Operation, Outcome, Text, Violation};
 
 /// A dump, as it was read back.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::{Invariant, running, violation};
-use crate::record::{View, Violation};
+use crate::history::{View, Violation};
 
 /// How many indices of a group are remembered.
 const INDICES_MAX: usize = 4096;
@@ -51,7 +51,7 @@ impl Invariant for Digests {
 mod tests {
     use super::super::fixture::{of_node, replica, told};
     use super::*;
-    use crate::record::ReplicaView;
+    use crate::history::ReplicaView;
 
     fn on(node: u64, applied: u64, digest: u64) -> View {
         of_node(node, vec![ReplicaView { applied, digest: Some(digest), ..replica() }])

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Invariant, Member, running, violation};
-use crate::record::{FreezeView, ReplicaView, View, Violation};
+use crate::history::{FreezeView, ReplicaView, View, Violation};
 
 /// How long a group may stay read-only once its migration is over: a lease of 30 s, and two elections.
 const OUTLIVES_NS: u64 = 50_000_000_000;
@@ -100,7 +100,7 @@ impl Freezes {
 mod tests {
     use super::super::fixture::{replica, told, view};
     use super::*;
-    use crate::record::JobView;
+    use crate::history::JobView;
 
     fn frozen(writes: u64, over: bool) -> View {
         view(ReplicaView { freezes: vec![FreezeView { freeze: 3, migration: 7, writes, over }], ..replica() })

@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::record::{Line, Outcome, ReplicaView, View, Violation};
+use crate::history::{Line, Outcome, ReplicaView, View, Violation};
 use crate::report::gathered::Gathered;
 use crate::report::outage::{Outage, blame, outages};
 
@@ -135,7 +135,7 @@ fn rests(node: u64, leader: &ReplicaView) -> impl Iterator<Item = (u32, Rest)> +
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{Action, Answer, Fault, Operation, Run, ShardView};
+    use crate::history::{Action, Answer, Fault, Operation, Run, ShardView};
 
     const SECOND: u64 = 1_000_000_000;
 

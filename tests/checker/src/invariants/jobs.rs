@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::{Invariant, running, violation};
-use crate::record::{JobView, View, Violation};
+use crate::history::{JobView, View, Violation};
 
 /// What was seen of migrations: by id and revision, the state.
 #[derive(Default)]
@@ -59,7 +59,7 @@ impl Jobs {
 mod tests {
     use super::super::fixture::{replica, told, view};
     use super::*;
-    use crate::record::ReplicaView;
+    use crate::history::ReplicaView;
 
     fn at(revision: u64, state: &str) -> View {
         let job = JobView { id: 7, state: state.to_owned(), revision, ..JobView::default() };

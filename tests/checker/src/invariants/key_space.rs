@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::record::{ReplicaView, View};
+use crate::history::{ReplicaView, View};
 
 /// What is wrong, in words; nothing: it holds. `owners` has one group for each shard, 0 for one that has none.
 pub fn check<'a>(views: impl IntoIterator<Item = &'a View>, owners: &[u64]) -> Vec<String> {
@@ -59,7 +59,7 @@ fn leaders<'a>(views: impl IntoIterator<Item = &'a View>) -> BTreeMap<u64, &'a R
 mod tests {
     use super::super::fixture::{replica, shard, view};
     use super::*;
-    use crate::record::ShardView;
+    use crate::history::ShardView;
 
     fn group(gid: u64, shards: Vec<ShardView>) -> View {
         view(ReplicaView { gid, member: gid, shards, ..replica() })

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::{Invariant, running, violation};
-use crate::record::{View, Violation};
+use crate::history::{View, Violation};
 
 /// How many terms of a group are remembered.
 const TERMS_MAX: usize = 4096;
@@ -38,7 +38,7 @@ impl Invariant for Leaders {
 mod tests {
     use super::super::fixture::{replica, told, view};
     use super::*;
-    use crate::record::ReplicaView;
+    use crate::history::ReplicaView;
 
     #[test]
     fn two_leaders_are_found_in_one_term_only() {

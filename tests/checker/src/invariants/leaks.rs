@@ -4,7 +4,7 @@
 //! What it does not check: memory (I10 does, where it is measured); handles of the operating system; a leak smaller than the bounds
 //! allow, and one that only a far longer run would show. A task that a dead node left behind counts; what it does is not asked.
 
-use crate::record::Violation;
+use crate::history::Violation;
 
 /// What is left when all is quiet.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

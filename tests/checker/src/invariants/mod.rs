@@ -7,7 +7,7 @@
 //!   a node was restarted --> Invariants::restarted   (what is kept in memory only may go back)
 //!   an old disk came back -> Invariants::forgot      (and so may what was synced)
 //!   all is quiet ----------> converged::missing (I9), key_space::check (I7)
-//!   the run is over -------> substance::check (I12), bounds (I10), the verdicts on the history (I1, I2, I3)
+//!   the run is over -------> non_vacuity::check (I12), bounds (I10), the verdicts on the history (I1, I2, I3)
 //! ```
 //!
 //! A view is what a node said at one moment; views of two nodes are of two moments, and a follower's may be old. So
@@ -29,8 +29,8 @@ mod jobs;
 pub mod key_space;
 mod leaders;
 pub mod leaks;
+pub mod non_vacuity;
 mod owners;
-pub mod substance;
 mod terms;
 
 pub use commits::Commits;
@@ -42,7 +42,7 @@ pub use leaders::Leaders;
 pub use owners::Owners;
 pub use terms::Terms;
 
-use crate::record::{ReplicaView, View, Violation};
+use crate::history::{ReplicaView, View, Violation};
 
 /// Something that must hold.
 pub trait Invariant: Send {
@@ -127,7 +127,7 @@ impl std::fmt::Display for Member {
 #[cfg(test)]
 mod fixture {
     use super::*;
-    use crate::record::ShardView;
+    use crate::history::ShardView;
 
     /// Node 1's member 11 of group 1, which leads in term 5 and has one shard.
     pub(crate) fn replica() -> ReplicaView {

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use super::{Invariant, running, violation};
-use crate::record::{ShardView, View, Violation};
+use crate::history::{ShardView, View, Violation};
 
 /// Who has said to own which shard at which configuration.
 #[derive(Default)]
@@ -53,7 +53,7 @@ fn owned_at(shard: &ShardView) -> Option<u64> {
 mod tests {
     use super::super::fixture::{replica, shard, told, view};
     use super::*;
-    use crate::record::ReplicaView;
+    use crate::history::ReplicaView;
 
     fn with(gid: u64, phase: &str, config: u64) -> View {
         view(ReplicaView { gid, shards: vec![shard(4, phase, config)], ..replica() })

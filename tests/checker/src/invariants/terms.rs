@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use super::{Invariant, Member, running, violation};
-use crate::record::{View, Violation};
+use crate::history::{View, Violation};
 
 /// The latest term in which each replica led.
 #[derive(Default)]
@@ -60,7 +60,7 @@ impl Invariant for Terms {
 mod tests {
     use super::super::fixture::{replica, told, view};
     use super::*;
-    use crate::record::ReplicaView;
+    use crate::history::ReplicaView;
 
     fn at(term: u64, role: &str) -> View {
         view(ReplicaView { term, role: role.to_owned(), ..replica() })

@@ -6,7 +6,7 @@ use super::gathered::Gathered;
 use super::html::{escape, shortened};
 use super::outage::{Damage, Outage};
 use super::time::{duration, moment};
-use crate::record::Fault;
+use crate::history::Fault;
 
 /// More rows than these are left out, the mildest first.
 const ROWS_MAX: usize = 200;

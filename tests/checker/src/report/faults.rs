@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::gathered::Gathered;
 use super::html::shortened;
 use super::time::ms;
-use crate::record::Fault;
+use crate::history::Fault;
 
 /// Rows of the lane of faults: more faults than these at one time share the last row.
 const ROWS_MAX: usize = 6;

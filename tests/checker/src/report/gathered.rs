@@ -2,7 +2,7 @@
 
 use flotilla_types::shard_of_key;
 
-use crate::record::{End, Event, Fault, Line, Message, Operation, Run, Text, View, Violation};
+use crate::history::{End, Event, Fault, Line, Message, Operation, Run, Text, View, Violation};
 
 /// A record, taken apart. Each list is in the order of time.
 #[derive(Default)]

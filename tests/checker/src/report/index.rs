@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::document;
 use super::gathered::Gathered;
 use super::html::{escape, shortened};
-use super::lights::CHECKED;
 use super::sections::{self, Verdict};
+use super::status::CHECKED;
 use super::table::Table;
 use super::time::{count, duration};
-use crate::record::{Line, Outcome};
+use crate::history::{Line, Outcome};
 
 /// More runs than these are only counted; those that broke come first.
 const ROWS_MAX: usize = 500;
@@ -38,7 +38,7 @@ impl Summary {
     /// The summary of a record; `page` is where its page is, seen from the index.
     pub fn new(lines: &[Line], page: Option<String>) -> Self {
         let all = Gathered::new(lines);
-        let ok = |operation: &&&crate::record::Operation| matches!(operation.outcome, Outcome::Ok(_));
+        let ok = |operation: &&&crate::history::Operation| matches!(operation.outcome, Outcome::Ok(_));
         let first = all.violations.first();
         Self {
             name: sections::name(&all),
@@ -255,7 +255,7 @@ fn marks(night: &Night) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{End, Run, Violation};
+    use crate::history::{End, Run, Violation};
 
     fn run(seed: u64, broken: bool) -> Summary {
         let counts = [("elected".to_owned(), seed)].into();

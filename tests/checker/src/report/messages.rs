@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::gathered::Gathered;
 use super::html::shortened;
 use super::time::ms;
-use crate::record::Message;
+use crate::history::Message;
 
 /// So many messages are drawn.
 const MESSAGES_MAX: usize = 200;
@@ -60,7 +60,7 @@ fn arrow(message: &Message) -> Arrow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{Line, Violation};
+    use crate::history::{Line, Violation};
 
     #[test]
     fn they_lead_up_to_the_violation() {

@@ -14,18 +14,18 @@
 //! * A light is green only where the record says that somebody looked (see [`CHECKED`]).
 //! * Absent on purpose: any judgement. The page shows what checkers found; it finds nothing itself.
 
+mod annotations;
+mod counterexample;
 mod damage_table;
 mod faults;
 pub(crate) mod gathered;
 mod html;
 mod index;
 mod lanes;
-mod lights;
-mod marks;
 mod messages;
-mod offence;
 pub(crate) mod outage;
 mod sections;
+mod status;
 mod table;
 mod time;
 mod traffic;
@@ -34,13 +34,13 @@ use std::io;
 
 use serde::Serialize;
 
-use crate::record::Line;
+use crate::history::Line;
 use gathered::Gathered;
 use html::{escape, json};
 use time::ms;
 
 pub use index::{Night, Summary, index};
-pub use lights::{CHECKED, checked};
+pub use status::{CHECKED, checked};
 pub use table::Table;
 
 const CSS: &str = include_str!("../../assets/report.css");
@@ -56,9 +56,9 @@ struct Data {
     violations: Vec<f64>,
     traffic: traffic::Traffic,
     faults: Vec<faults::Band>,
-    marks: Vec<marks::Mark>,
+    marks: Vec<annotations::Mark>,
     lanes: lanes::Lanes,
-    offences: Vec<offence::Offence>,
+    offences: Vec<counterexample::Offence>,
     diagram: Option<messages::Diagram>,
 }
 
@@ -71,9 +71,9 @@ impl Data {
             violations: all.violations.iter().map(|violation| ms(violation.at_ns)).collect(),
             traffic: traffic::Traffic::new(all),
             faults: faults::bands(all),
-            marks: marks::marks(all, &lanes),
+            marks: annotations::marks(all, &lanes),
             lanes,
-            offences: offence::offences(all),
+            offences: counterexample::offences(all),
             diagram: messages::diagram(all),
         }
     }

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use super::gathered::Gathered;
-use crate::record::{Fault, Outcome};
+use crate::history::{Fault, Outcome};
 
 /// A fault without extent, such as a kill, shows in what is called a little later.
 const GRACE_NS: u64 = 1_000_000_000;
@@ -182,7 +182,7 @@ impl Waiting {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{Action, Answer, Line, Operation};
+    use crate::history::{Action, Answer, Line, Operation};
 
     const SECOND: u64 = 1_000_000_000;
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use super::gathered::Gathered;
 use super::html::{escape, shortened};
-use super::lights::{self, CHECKED, JUDGES, Light, PROMISES, Promise};
 use super::outage::Damage;
+use super::status::{self, CHECKED, JUDGES, Light, PROMISES, Promise};
 use super::time::{count, duration, moment};
 use super::traffic::{latency, quantile};
-use crate::record::{Outcome, Violation};
+use crate::history::{Outcome, Violation};
 
 /// More violations than these are folded away.
 const VIOLATIONS_OPEN: usize = 4;
@@ -30,7 +30,7 @@ pub(super) enum Verdict {
 
 impl Verdict {
     pub(super) fn of(all: &Gathered<'_>) -> Self {
-        let answered = |operation: &crate::record::Operation| matches!(operation.outcome, Outcome::Ok(_));
+        let answered = |operation: &crate::history::Operation| matches!(operation.outcome, Outcome::Ok(_));
         if !all.violations.is_empty() {
             Self::Broken
         } else if all.end.is_none() || !all.operations.iter().any(|operation| answered(operation)) {
@@ -127,9 +127,9 @@ pub(super) fn figures(all: &Gathered<'_>, damages: &[Damage<'_>]) -> String {
 /// A light for each invariant, each judge, and whoever else had a say.
 pub(super) fn lights(all: &Gathered<'_>) -> String {
     let of =
-        |promise: &Promise| lamp(promise.id, promise.words, lights::light(promise, &all.violations, all.end));
+        |promise: &Promise| lamp(promise.id, promise.words, status::light(promise, &all.violations, all.end));
     let judges: String = JUDGES.iter().map(of).collect();
-    let others: String = lights::others(all).iter().map(|(name, light)| lamp(name, "", *light)).collect();
+    let others: String = status::others(all).iter().map(|(name, light)| lamp(name, "", *light)).collect();
     format!(
         "<section><h2>Invariants</h2><ul class=\"lights\" id=\"invariants\">{}</ul>\
          <h3>Verdicts on the history, and other checks</h3><ul class=\"lights\">{judges}{others}</ul></section>",

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::gathered::Gathered;
 use super::time::ms;
-use crate::record::{Operation, Outcome};
+use crate::history::{Operation, Outcome};
 
 /// No more points than these are drawn.
 const BUCKETS_MAX: u64 = 480;

@@ -1,6 +1,6 @@
 //! An operation as the search sees it.
 
-use crate::record::{Answer, Operation};
+use crate::history::{Answer, Operation};
 use crate::value::{Value, answer, says_something, step};
 
 /// One operation in the search.

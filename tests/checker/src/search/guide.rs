@@ -7,7 +7,7 @@
 use bytes::Bytes;
 
 use super::Entry;
-use crate::record::Action;
+use crate::history::Action;
 use crate::value::{Value, answer};
 
 /// What is known of all values; none: nothing.

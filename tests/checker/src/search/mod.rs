@@ -16,11 +16,11 @@
 
 use std::collections::HashSet;
 
+use crate::describe;
+use crate::history::{Operation, Outcome};
 use crate::keys::Keys;
-use crate::record::{Operation, Outcome};
 use crate::value::{answer, says_something, written};
 use crate::verdict::{Limits, Verdict};
-use crate::words;
 
 mod entry;
 mod guide;
@@ -42,7 +42,7 @@ pub fn check(keys: &Keys<'_>, limits: &Limits) -> Verdict {
         if let Some((read, failed)) = failed_value_seen(operations) {
             let what = format!(
                 "a value was read that was certainly not written:{}",
-                words::operations([failed, read])
+                describe::operations([failed, read])
             );
             verdict.wrong(read, what);
             verdict.keys += 1;
@@ -94,8 +94,8 @@ fn explain<'a>(entries: &[Entry<'a>], steps_max: usize) -> (&'a Operation, Strin
     let before = before.split_off(left_out);
     let what = format!(
         "no order of its operations explains this answer:{}\nafter ({left_out} earlier ones left out):{}",
-        words::operations([culprit]),
-        words::operations(before)
+        describe::operations([culprit]),
+        describe::operations(before)
     );
     (culprit, what)
 }

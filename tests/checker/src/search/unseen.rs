@@ -8,7 +8,7 @@
 use bytes::Bytes;
 
 use super::Entry;
-use crate::record::{Action, Expected};
+use crate::history::{Action, Expected};
 use crate::value::{Value, answer, written};
 
 /// The operations of which only the earliest has to be tried.

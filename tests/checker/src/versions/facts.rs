@@ -1,7 +1,7 @@
 //! What the answers on one key say, each at its version.
 
 use crate::expiry;
-use crate::record::{Action, Answer, Expected, Operation, Outcome};
+use crate::history::{Action, Answer, Expected, Operation, Outcome};
 use crate::text::Text;
 
 use super::pool::Pool;

@@ -21,20 +21,20 @@
 //! place is looked for, unless a removal of unknown outcome may have made one. Keys with an acknowledged change that carries no
 //! version stay open, and so do mismatches on keys whose words of unknown outcome cannot be told apart.
 
+mod batches;
 mod facts;
 mod places;
 mod pool;
 mod presence;
 mod state;
-mod together;
 mod walk;
 
 use std::collections::BTreeMap;
 
 use flotilla_types::shard_of_key;
 
+use crate::history::Operation;
 use crate::keys::Keys;
-use crate::record::Operation;
 use crate::verdict::{Limits, Verdict};
 
 use facts::Facts;
@@ -70,7 +70,7 @@ pub fn check(keys: &Keys<'_>, limits: &Limits) -> Verdict {
     }
     for (places, all) in shards.values() {
         let wrong = places::shard(places).or_else(|| places::signatures(all));
-        if let Some((op, what)) = wrong.or_else(|| together::check(places)) {
+        if let Some((op, what)) = wrong.or_else(|| batches::check(places)) {
             verdict.wrong(op, what);
         }
     }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::record::Operation;
+use crate::describe;
+use crate::history::Operation;
 use crate::value::answer;
-use crate::words;
 
 use super::Wrong;
 
@@ -54,8 +54,10 @@ fn changes_differ<'a>(places: &[Place<'a>]) -> Option<Wrong<'a>> {
     changes.sort_by_key(|(version, called_ns, _)| (*version, *called_ns));
     let pair = changes.windows(2).find(|pair| pair[0].0 == pair[1].0)?;
     let [(version, _, first), (_, _, second)] = pair else { return None };
-    let what =
-        format!("two changes of one shard carry version {version}:{}", words::operations([*first, *second]));
+    let what = format!(
+        "two changes of one shard carry version {version}:{}",
+        describe::operations([*first, *second])
+    );
     Some((*second, what))
 }
 
@@ -101,7 +103,7 @@ fn in_time<'a>(places: &[Place<'a>], is_bound: impl Fn(&Place) -> bool) -> Optio
                 }
                 _ => format!("version {} goes back: {seen} was answered before the call", place.version),
             };
-            return Some((place.op, format!("{what}:{}", words::operations([by, place.op]))));
+            return Some((place.op, format!("{what}:{}", describe::operations([by, place.op]))));
         }
     }
     None
@@ -117,7 +119,7 @@ fn configs_grow<'a>(operations: &[&'a Operation]) -> Option<Wrong<'a>> {
     configs(operations).find_map(|(_, config, op)| {
         let (seen, by) = answered.before(op.called_ns).filter(|(seen, _)| config < *seen)?;
         let what = format!("config {config} goes back: {seen} was answered before the call");
-        Some((op, format!("{what}:{}", words::operations([by, op]))))
+        Some((op, format!("{what}:{}", describe::operations([by, op]))))
     })
 }
 
@@ -127,6 +129,6 @@ fn one_group<'a>(operations: &[&'a Operation]) -> Option<Wrong<'a>> {
         let gid = answer(op)?.gid?;
         let (other, by) = *groups.entry(config).or_insert((gid, op));
         let what = format!("groups {other} and {gid} both answered for one shard at config {config}");
-        (other != gid).then(|| (op, format!("{what}:{}", words::operations([by, op]))))
+        (other != gid).then(|| (op, format!("{what}:{}", describe::operations([by, op]))))
     })
 }

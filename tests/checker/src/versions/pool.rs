@@ -1,7 +1,7 @@
 //! The operations of unknown outcome on one key: what may have happened besides what was answered.
 
 use crate::expiry;
-use crate::record::Operation;
+use crate::history::Operation;
 use crate::text::Text;
 
 use super::facts::Effect;

@@ -1,7 +1,7 @@
 //! When a key was there, by version, and whether who found nothing can have come at such a time.
 
-use crate::record::Operation;
-use crate::words;
+use crate::describe;
+use crate::history::Operation;
 
 use super::Wrong;
 use super::places::{Answered, Kind, Place};
@@ -49,7 +49,7 @@ impl Presence {
                 Some(at) => placed.push((returned, at)),
                 None => {
                     let what = format!("it found nothing, and from version {earliest} on the key was there");
-                    return Some((op, format!("{what}:{}", words::operations([op]))));
+                    return Some((op, format!("{what}:{}", describe::operations([op]))));
                 }
             }
         }

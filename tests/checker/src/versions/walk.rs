@@ -1,8 +1,8 @@
 //! One key, from version to version.
 
-use crate::record::{Action, Expected, Operation};
+use crate::describe;
+use crate::history::{Action, Expected, Operation};
 use crate::text::Text;
-use crate::words;
 
 use super::Wrong;
 use super::facts::{Effect, Fact, Facts, Stated};
@@ -76,12 +76,15 @@ impl<'a> Walk<'a> {
         if let [one, two, ..] = stated
             && two.is_change()
         {
-            let what = format!("two changes carry version {version}:{}", words::operations([one.op, two.op]));
+            let what =
+                format!("two changes carry version {version}:{}", describe::operations([one.op, two.op]));
             return Err((two.op, what));
         }
         if version == 0 && stated[0].is_change() {
-            let what =
-                format!("a change carries version 0, before the first:{}", words::operations([stated[0].op]));
+            let what = format!(
+                "a change carries version 0, before the first:{}",
+                describe::operations([stated[0].op])
+            );
             return Err((stated[0].op, what));
         }
         self.absences(stated)?;
@@ -115,7 +118,7 @@ impl<'a> Walk<'a> {
                 format!(
                     "at version {} the key is there for one and not for the other:{}",
                     absent.version,
-                    words::operations([other.op, absent.op])
+                    describe::operations([other.op, absent.op])
                 ),
             )),
             None => Ok(()),
@@ -132,7 +135,7 @@ impl<'a> Walk<'a> {
         (self.last, self.effect) = (version, None);
         let Some(value) = read else {
             if !self.pool.any_write_before(until) {
-                let what = format!("nobody wrote version {version}:{}", words::operations([first.op]));
+                let what = format!("nobody wrote version {version}:{}", describe::operations([first.op]));
                 return Err((first.op, what));
             }
             self.state = State::anything();
@@ -143,7 +146,7 @@ impl<'a> Walk<'a> {
             Err(0) => {
                 let what = format!(
                     "nobody wrote version {version} with this value:{}",
-                    words::operations([first.op])
+                    describe::operations([first.op])
                 );
                 Err((first.op, what))
             }
@@ -158,7 +161,7 @@ impl<'a> Walk<'a> {
         let unknown = &mut self.pool.all[writer];
         let (op, effect) = (unknown.op, unknown.effect);
         if std::mem::replace(&mut unknown.used, true) {
-            let what = format!("an operation took effect twice:{}", words::operations([op, seen_by]));
+            let what = format!("an operation took effect twice:{}", describe::operations([op, seen_by]));
             return Err((seen_by, what));
         }
         self.places.push(Place { op, version, kind: Kind::Change });
@@ -179,7 +182,7 @@ impl<'a> Walk<'a> {
             Action::Swap { expected: Expected::Version(version), .. } => {
                 if self.last != *version && (self.last > *version || !self.pool.any_before(until)) {
                     let what = format!("a swap was done though the key had version {}", self.last);
-                    return Err((op, format!("{what}:{}", words::operations([op]))));
+                    return Err((op, format!("{what}:{}", describe::operations([op]))));
                 }
                 self.must_be_there(op, until)
             }
@@ -193,7 +196,7 @@ impl<'a> Walk<'a> {
         }
         Err((
             op,
-            format!("the key was not there before version {}:{}", self.after(op), words::operations([op])),
+            format!("the key was not there before version {}:{}", self.after(op), describe::operations([op])),
         ))
     }
 
@@ -206,7 +209,7 @@ impl<'a> Walk<'a> {
             return Ok(());
         }
         let what = format!("the key was there since version {}, and nobody removed it", self.last);
-        Err((op, format!("{what}:{}", words::operations([op]))))
+        Err((op, format!("{what}:{}", describe::operations([op]))))
     }
 
     /// The value just before `version`, or (for a read) at it.
@@ -215,8 +218,8 @@ impl<'a> Walk<'a> {
         if !self.state.is(value) {
             let Some(used) = self.state.explain(value, &self.pool, until) else {
                 let what =
-                    format!("at version {} the value must differ from {}", self.last, words::value(value));
-                return Err((op, format!("{what}; this does not fit:{}", words::operations([op]))));
+                    format!("at version {} the value must differ from {}", self.last, describe::value(value));
+                return Err((op, format!("{what}; this does not fit:{}", describe::operations([op]))));
             };
             for at in used {
                 self.pool.all[at].used = true;
@@ -234,7 +237,7 @@ impl<'a> Walk<'a> {
         match stated.fact {
             Fact::Present(None) if self.effect == Some(Effect::Remove) => {
                 let what = format!("the key was removed at version {}, and was found at it", stated.version);
-                Err((op, format!("{what}:{}", words::operations([op]))))
+                Err((op, format!("{what}:{}", describe::operations([op]))))
             }
             Fact::Changed(_) | Fact::Present(None) => Ok(()),
             Fact::Present(Some(value)) => self.was_left(value, stated),
@@ -255,7 +258,7 @@ impl<'a> Walk<'a> {
             return self.must_be(value, stated, stated.version);
         }
         let what = format!("the change of version {} did not leave what was read at it", stated.version);
-        Err((stated.op, format!("{what}:{}", words::operations([stated.op]))))
+        Err((stated.op, format!("{what}:{}", describe::operations([stated.op]))))
     }
 
     /// A swap was not done: whether it rightly was not.
@@ -274,7 +277,7 @@ impl<'a> Walk<'a> {
             return Ok(());
         }
         let what = format!("a swap was refused though the key was as expected at version {}", self.last);
-        Err((stated.op, format!("{what}:{}", words::operations([stated.op]))))
+        Err((stated.op, format!("{what}:{}", describe::operations([stated.op]))))
     }
 
     fn after(&self, op: &Operation) -> u64 {

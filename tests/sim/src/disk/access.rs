@@ -11,9 +11,10 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::base::Checkpoint;
 use super::image::{Entry, Image, Inode};
-use super::life::Life;
+use super::incarnation::Life;
 use super::{DiskCounts, DiskFaults};
-use crate::dice::{Dice, mix};
+use flotilla_env::Rng;
+use flotilla_env::rng::mix;
 
 /// How often a stalled write looks whether the stall is over.
 const STALL_LOOK: Duration = Duration::from_millis(10);
@@ -28,7 +29,7 @@ pub struct State {
     pub image: Image,
     /// On RocksDB the files are there, and the image is empty.
     pub life: Option<Arc<Life>>,
-    pub dice: Dice,
+    pub rng: Rng,
     pub faults: DiskFaults,
     pub incarnation: u64,
     pub operations_left: Option<u64>,
@@ -41,11 +42,11 @@ pub struct State {
 }
 
 impl State {
-    pub fn new(dice: Dice) -> Self {
+    pub fn new(rng: Rng) -> Self {
         Self {
             image: Image::default(),
             life: None,
-            dice,
+            rng,
             faults: DiskFaults::default(),
             incarnation: 0,
             operations_left: None,
@@ -83,7 +84,7 @@ impl State {
 
     fn fails(&mut self, permille: u64, what: &str, path: &Path) -> io::Result<()> {
         let concerned = self.faults.only.is_none_or(|target| target.matches(path));
-        match concerned && self.dice.permille(permille) {
+        match concerned && self.rng.permille(permille) {
             true => {
                 self.counts.errors += 1;
                 Err(io::Error::other(format!("{what}: input/output error (injected)")))
@@ -160,7 +161,7 @@ impl Access {
             Ok(mut state) => {
                 state.counts.stalls += u64::from(state.faults.stalled);
                 let (low, high) = state.faults.sync_ms;
-                (state.dice.millis(low, high.max(low)), state.faults.stalled)
+                (state.rng.millis(low, high.max(low)), state.faults.stalled)
             }
             // Whoever is fenced learns it from the write.
             Err(_) => (Duration::ZERO, false),
@@ -170,7 +171,7 @@ impl Access {
     /// Whether something happens that has one chance in `odds`.
     pub fn chance(&self, odds: u64) -> bool {
         use flotilla_env::Random;
-        self.state.lock().dice.below(odds) == 0
+        self.state.lock().rng.below(odds) == 0
     }
 
     /// Creates a file that must not be there, with these bytes, synced. Its name is not.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use flotilla_env::Random;
 
 use super::image::Entry;
-use crate::dice::Dice;
+use flotilla_env::Rng;
 
 /// A change of a file's bytes.
 #[derive(Clone, Debug)]
@@ -33,11 +33,11 @@ impl Change {
     }
 
     /// A part of it, as a power cut in the middle of it leaves.
-    pub fn torn(&self, dice: &Dice) -> Option<Self> {
+    pub fn torn(&self, rng: &Rng) -> Option<Self> {
         let Self::Write { offset, bytes } = self else { return None };
-        let kept = usize::try_from(dice.below(bytes.len() as u64)).ok()?;
+        let kept = usize::try_from(rng.below(bytes.len() as u64)).ok()?;
         let mut bytes = bytes.to_vec();
-        match dice.permille(500) {
+        match rng.permille(500) {
             true => bytes.truncate(kept),
             // The file has grown already, the bytes have not arrived.
             false => bytes[kept..].fill(0),
@@ -85,10 +85,10 @@ pub(super) struct Names {
 }
 
 /// How many of `count` changes are kept: often all, often none, else any number.
-pub(super) fn prefix(count: usize, dice: &Dice) -> usize {
-    match dice.below(4) {
+pub(super) fn prefix(count: usize, rng: &Rng) -> usize {
+    match rng.below(4) {
         0 => count,
         1 => 0,
-        _ => usize::try_from(dice.below(count as u64 + 1)).unwrap_or(count),
+        _ => usize::try_from(rng.below(count as u64 + 1)).unwrap_or(count),
     }
 }

@@ -112,10 +112,10 @@ impl Reader for DataReader {
 mod tests {
     use super::super::{SimDisk, Target};
     use super::*;
-    use crate::dice::Dice;
+    use flotilla_env::Rng;
 
     fn database() -> (SimDisk, Access, DataDatabase) {
-        let disk = SimDisk::new(Dice::new(1));
+        let disk = SimDisk::new(Rng::new(1));
         let access = Access { state: disk.state.clone(), incarnation: 0 };
         let db = DataDatabase::open(&access, "/db-1".as_ref()).expect("a new database");
         (disk, access, db)

@@ -8,7 +8,7 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 
 use super::change::{Change, Content, NameChange, Names, prefix};
-use crate::dice::Dice;
+use flotilla_env::Rng;
 
 /// The number of a file or directory: what its names stand for.
 pub type Inode = u64;
@@ -232,20 +232,20 @@ impl Image {
         }
     }
 
-    /// The power goes: what is durable stays, and so much of the rest as the dice say. Answers how
+    /// The power goes: what is durable stays, and so much of the rest as the rng say. Answers how
     /// many changes were left in part.
-    pub fn power_cut(&mut self, dice: &Dice) -> u64 {
+    pub fn power_cut(&mut self, rng: &Rng) -> u64 {
         let mut cut = 0;
         for names in self.dirs.values_mut() {
-            let kept = prefix(names.unsynced.len(), dice);
+            let kept = prefix(names.unsynced.len(), rng);
             names.unsynced.drain(..).take(kept).for_each(|change| change.apply(&mut names.durable));
             names.now = names.durable.clone();
         }
         for content in self.files.values_mut() {
             let changes = std::mem::take(&mut content.unsynced);
-            let kept = prefix(changes.len(), dice);
+            let kept = prefix(changes.len(), rng);
             changes.iter().take(kept).for_each(|change| change.apply(&mut content.durable));
-            let torn = changes.get(kept).filter(|_| dice.permille(500)).and_then(|change| change.torn(dice));
+            let torn = changes.get(kept).filter(|_| rng.permille(500)).and_then(|change| change.torn(rng));
             torn.iter().for_each(|change| change.apply(&mut content.durable));
             cut += u64::from(torn.is_some());
             content.now = content.durable.clone();

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! * [`image`]: durable and volatile bytes and names. `access`: an incarnation's files, and the faults.
-//! * `table`, `base`, `log` and `data`: the databases. [`rot`]: damage at rest.
+//! * `table`, `base`, `log` and `data`: the databases. [`corruption`]: damage at rest.
 //! * `rocks` and `life`: the same around RocksDB in temporary directories, for [`SimDisk::on_rocks`].
 //!
 //! What it does not model: reordering of writes within one file, reads that fail, a disk that is slow to read, and
@@ -31,16 +31,16 @@ use parking_lot::Mutex;
 mod access;
 mod base;
 mod change;
+pub mod corruption;
 mod data;
 pub mod image;
-mod life;
+mod incarnation;
 mod log;
 #[cfg(test)]
 mod node_test;
 mod rocks;
 #[cfg(test)]
 mod rocks_test;
-pub mod rot;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -49,13 +49,13 @@ use access::{Access, State};
 use data::DataDatabase;
 #[cfg(test)]
 use image::Image;
-use life::Life;
+use incarnation::Life;
 use log::LogDatabase;
 use rocks::RocksIncarnation;
 
-use crate::dice::Dice;
+use flotilla_env::Rng;
 
-pub use rot::Target;
+pub use corruption::Target;
 
 /// What goes wrong while the disk is in use.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -89,14 +89,14 @@ impl std::fmt::Debug for SimDisk {
 }
 
 impl SimDisk {
-    /// An empty disk whose accidents follow from `dice`.
-    pub fn new(dice: Dice) -> Self {
-        Self { state: Arc::new(Mutex::new(State::new(dice))) }
+    /// An empty disk whose accidents follow from `rng`.
+    pub fn new(rng: Rng) -> Self {
+        Self { state: Arc::new(Mutex::new(State::new(rng))) }
     }
 
     /// The same with production's databases, in a temporary directory. A power cut is a kill there, and nothing rots.
-    pub fn on_rocks(dice: Dice) -> Self {
-        let disk = Self::new(dice);
+    pub fn on_rocks(rng: Rng) -> Self {
+        let disk = Self::new(rng);
         disk.state.lock().life = Some(Life::empty());
         disk
     }
@@ -134,8 +134,8 @@ impl SimDisk {
     pub fn power_cut(&self) {
         let mut state = self.state.lock();
         state.fence();
-        let State { image, dice, counts, .. } = &mut *state;
-        counts.torn += image.power_cut(dice);
+        let State { image, rng, counts, .. } = &mut *state;
+        counts.torn += image.power_cut(rng);
     }
 
     /// What goes wrong from now on.
@@ -171,17 +171,17 @@ impl SimDisk {
     /// Damages something of a kind while the node is down; says what, or nothing if there is no such thing.
     pub fn rot(&self, target: Target) -> Option<String> {
         let mut state = self.state.lock();
-        let State { image, dice, checkpoint, .. } = &mut *state;
+        let State { image, rng, checkpoint, .. } = &mut *state;
         *checkpoint = None;
-        rot::flip(image, target, dice)
+        corruption::flip(image, target, rng)
     }
 
     /// Cuts a file of a kind short while the node is down; says which.
     pub fn truncate(&self, target: Target) -> Option<String> {
         let mut state = self.state.lock();
-        let State { image, dice, checkpoint, .. } = &mut *state;
+        let State { image, rng, checkpoint, .. } = &mut *state;
         *checkpoint = None;
-        rot::truncate(image, target, dice)
+        corruption::truncate(image, target, rng)
     }
 
     /// How many syncs there were, how many faults were made, and a running hash over every change: part of a trace.

@@ -16,7 +16,7 @@ use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 
 use super::{DiskFaults, SimDisk, Target};
-use crate::dice::Dice;
+use flotilla_env::Rng;
 
 /// Nobody else is there.
 struct Nobody;
@@ -67,7 +67,7 @@ fn options() -> NodeOptions {
 
 fn environment(seed: u64) -> Environment {
     Environment {
-        random: Arc::new(Dice::new(seed)),
+        random: Arc::new(Rng::new(seed)),
         network: Arc::new(Nobody),
         faults: Faults::counting(),
         ..Environment::real()
@@ -79,13 +79,13 @@ fn tasks() -> usize {
 }
 
 async fn crash_once(seed: u64) {
-    let dice = Dice::new(seed);
-    let disk = SimDisk::new(dice.fork("disk", 1));
+    let rng = Rng::new(seed);
+    let disk = SimDisk::new(rng.fork("disk", 1));
     disk.set_faults(DiskFaults { sync_ms: (0, 4), ..DiskFaults::default() });
     for _ in 0..4 {
-        let env = environment(dice.range(1, u64::MAX - 1));
-        let (spawner, life) = (env.spawner.clone(), dice.millis(0, 3000));
-        disk.set_faults(DiskFaults { stalled: dice.permille(300), ..disk.faults() });
+        let env = environment(rng.range(1, u64::MAX - 1));
+        let (spawner, life) = (env.spawner.clone(), rng.millis(0, 3000));
+        disk.set_faults(DiskFaults { stalled: rng.permille(300), ..disk.faults() });
         let starting = Node::start_on(options(), env, disk.open(), Writer::Task);
         // The crash may fall into the start, or the disk may stall for ever.
         let started = tokio::time::timeout(life, starting).await;
@@ -100,7 +100,7 @@ async fn crash_once(seed: u64) {
             disk.fence();
             spawner.stop().await;
         }
-        match dice.permille(500) {
+        match rng.permille(500) {
             true => disk.power_cut(),
             false => disk.kill(),
         }
@@ -141,7 +141,7 @@ fn controller(node: &Node) -> (String, String) {
 #[test]
 fn a_replica_whose_rows_could_not_be_written_for_a_while_comes_back() {
     simulate(async {
-        let disk = SimDisk::new(Dice::new(3));
+        let disk = SimDisk::new(Rng::new(3));
         let env = environment(3);
         let (failing, once) = (disk.clone(), std::sync::Once::new());
         // As soon as it leads: its first snapshot fails. The log is sound all the while.

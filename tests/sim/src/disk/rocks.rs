@@ -23,7 +23,7 @@ use futures::future::BoxFuture;
 
 use super::access::Access;
 use super::data::engine;
-use super::life::Life;
+use super::incarnation::Life;
 use super::log::record;
 
 /// So small that blocks leave the cache.

@@ -7,7 +7,7 @@ use flotilla_raft_store::{DataEngine, LogEngine, OpenMode};
 use flotilla_types::WriteBatch;
 
 use super::{DiskFaults, SimDisk, Target};
-use crate::dice::Dice;
+use flotilla_env::Rng;
 
 type Databases = (Arc<dyn LogEngine>, Arc<dyn DataEngine>);
 
@@ -42,7 +42,7 @@ fn place(disk: &SimDisk) -> PathBuf {
 
 #[test]
 fn a_kill_takes_what_only_the_process_held() {
-    let disk = SimDisk::on_rocks(Dice::new(1));
+    let disk = SimDisk::on_rocks(Rng::new(1));
     let (log, data) = open(&disk);
     (1..4).for_each(|key| log.write(row(key)).expect("a write"));
     data.write(row(1)).expect("a write");
@@ -62,7 +62,7 @@ fn a_kill_takes_what_only_the_process_held() {
 
 #[test]
 fn a_crash_may_fall_between_a_write_and_its_acknowledgement() {
-    let disk = SimDisk::on_rocks(Dice::new(2));
+    let disk = SimDisk::on_rocks(Rng::new(2));
     let (log, data) = open(&disk);
     disk.fence_after(1);
     log.write(row(1)).expect_err("the sync is the second operation");
@@ -74,7 +74,7 @@ fn a_crash_may_fall_between_a_write_and_its_acknowledgement() {
 
 #[test]
 fn faults_are_met_and_what_cannot_be_done_is_not_said_to_be() {
-    let disk = SimDisk::on_rocks(Dice::new(3));
+    let disk = SimDisk::on_rocks(Rng::new(3));
     let life = disk.open();
     let log = life.open_log("/log".as_ref()).expect("a log");
     disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });

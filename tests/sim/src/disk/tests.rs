@@ -18,7 +18,7 @@ use flotilla_types::{
 };
 
 use super::{DiskFaults, SimDisk, Target};
-use crate::dice::Dice;
+use flotilla_env::Rng;
 
 /// A list of words, each a row.
 #[derive(Clone, Debug, PartialEq)]
@@ -76,7 +76,7 @@ impl StateMachine for Words {
 }
 
 fn environment() -> Environment {
-    Environment { random: Arc::new(Dice::new(9)), ..Environment::real() }
+    Environment { random: Arc::new(Rng::new(9)), ..Environment::real() }
 }
 
 fn options(disk: Arc<dyn Disk>) -> StoreOptions {
@@ -179,13 +179,13 @@ impl Promised {
 
 /// Writes, crashes in the middle of something, starts again: so many times. The first broken promise, if any.
 async fn crash_often(disk: SimDisk, seed: u64, lying: bool, times: usize) -> Result<(), String> {
-    let dice = Dice::new(seed);
+    let rng = Rng::new(seed);
     disk.set_faults(DiskFaults { sync_ms: (0, 3), lying, ..DiskFaults::default() });
     let mut promised = Promised::default();
     for _ in 0..times {
-        disk.fence_after(dice.range(5, 900));
+        disk.fence_after(rng.range(5, 900));
         if let Ok(running) = Running::start(&disk).await {
-            disk.fence_after(dice.range(1, 300));
+            disk.fence_after(rng.range(1, 300));
             if running.leads().await {
                 let found = running.group.read(()).await;
                 found.map_or(Ok(()), |found| promised.check(&found))?;
@@ -194,7 +194,7 @@ async fn crash_often(disk: SimDisk, seed: u64, lying: bool, times: usize) -> Res
             disk.fence();
             running.crash().await;
         }
-        match dice.permille(700) {
+        match rng.permille(700) {
             true => disk.power_cut(),
             false => disk.kill(),
         }
@@ -213,8 +213,8 @@ async fn crash_often(disk: SimDisk, seed: u64, lying: bool, times: usize) -> Res
     promised.check(&found?)
 }
 
-fn disk_dice(seed: u64) -> Dice {
-    Dice::new(seed).fork("disk", 1)
+fn disk_dice(seed: u64) -> Rng {
+    Rng::new(seed).fork("disk", 1)
 }
 
 /// The seeds to try; more of them, or one, with `FLOTILLA_DISK_SEEDS=first..last`.
@@ -255,7 +255,7 @@ fn a_disk_that_lies_is_found_out() {
 
 /// A disk with some hundred words, its node stopped by a kill.
 async fn filled(seed: u64) -> (SimDisk, Promised) {
-    let disk = SimDisk::new(Dice::new(seed));
+    let disk = SimDisk::new(Rng::new(seed));
     let running = Running::start(&disk).await.expect("a new disk");
     assert!(running.leads().await);
     let mut promised = Promised::default();
@@ -396,7 +396,7 @@ fn a_stall_holds_acknowledgements_back_and_nothing_else() {
 
 #[test]
 fn the_log_recovers_up_to_the_first_bad_record_and_a_zombie_touches_nothing() {
-    let disk = SimDisk::new(Dice::new(4));
+    let disk = SimDisk::new(Rng::new(4));
     let batch = |n: u8| {
         let mut batch = WriteBatch::default();
         batch.put(vec![n], vec![n; 10]);
@@ -444,7 +444,7 @@ fn the_same_seed_gives_the_same_disk() {
 #[test]
 fn removed_files_do_not_stay_in_memory() {
     const MEGABYTE: usize = 1 << 20;
-    let disk = SimDisk::new(Dice::new(1));
+    let disk = SimDisk::new(Rng::new(1));
     let (node, path, root) = (disk.open(), Path::new("/table"), Path::new("/"));
     let files = node.files();
     for _ in 0..64 {

@@ -154,7 +154,7 @@ impl Caller {
         let connected = timeout(CONNECT_TIMEOUT, async {
             // The way there and, often, the way back: an old connection needs only the first.
             let ways = [(self.machine, to), (to, self.machine)];
-            let needed = if self.net.dice.permille(500) { 2 } else { 1 };
+            let needed = if self.net.rng.permille(500) { 2 } else { 1 };
             while !ways[..needed].iter().all(|(from, to)| self.net.may_send(*from, *to)) {
                 sleep(Duration::from_millis(50)).await;
             }
@@ -237,7 +237,7 @@ async fn unary(ends: Arc<Ends>, server: Server, request: Request<Body>) -> Resul
 async fn lost(ends: &Ends, to_server: bool, sent_ns: u64) -> Result<Response<Body>, CallError> {
     ends.net.count(if to_server { "lost_request" } else { "lost_reply" });
     ends.remember(to_server, sent_ns, None, 0);
-    let wait = ends.net.dice.millis(20, 6_000);
+    let wait = ends.net.rng.millis(20, 6_000);
     tokio::select! {
         () = ends.broken.cancelled() => {}
         () = sleep(wait) => {}

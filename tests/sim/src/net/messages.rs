@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use flotilla_checker::record::Message;
+use flotilla_checker::history::Message;
 use parking_lot::Mutex;
 
 /// How many the record gets.

@@ -18,14 +18,14 @@
 
 mod arrive;
 mod call;
-mod fate;
+mod delivery;
 mod messages;
 mod port;
 mod relay;
 mod state;
 mod writes;
 
-pub use fate::Weather;
+pub use delivery::Weather;
 pub use messages::Messages;
 pub use port::Port;
 pub use state::{Counts, SimNet};

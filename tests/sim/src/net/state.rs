@@ -13,11 +13,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::MachineId;
-use super::fate::Weather;
+use super::delivery::Weather;
 use super::messages::Messages;
 use super::writes::Writes;
-use crate::dice::Dice;
 use crate::trace::Trace;
+use flotilla_env::Rng;
 
 /// How often blocked calls are looked at.
 const KEEPALIVE: Duration = Duration::from_millis(250);
@@ -31,13 +31,13 @@ pub type Counts = BTreeMap<&'static str, u64>;
 /// The network. Shared by every port.
 pub struct SimNet {
     pub(super) state: Mutex<State>,
-    pub(super) dice: Dice,
+    pub(super) rng: Rng,
     pub(super) trace: Arc<Trace>,
     /// What was said.
     pub messages: Messages,
     /// What clients wrote, if it is kept.
     pub writes: Writes,
-    resends: Dice,
+    resends: Rng,
     changed: Notify,
 }
 
@@ -102,7 +102,7 @@ impl State {
 
 impl SimNet {
     /// A calm network.
-    pub fn new(dice: Dice, trace: Arc<Trace>) -> Arc<Self> {
+    pub fn new(rng: Rng, trace: Arc<Trace>) -> Arc<Self> {
         let state = State {
             servers: BTreeMap::new(),
             links: BTreeMap::new(),
@@ -113,9 +113,9 @@ impl SimNet {
             counts: Counts::new(),
             held: BTreeMap::new(),
         };
-        let resends = dice.fork("resends", 0);
+        let resends = rng.fork("resends", 0);
         let (state, messages, changed) = (Mutex::new(state), Messages::default(), Notify::new());
-        Arc::new(Self { state, dice, trace, messages, writes: Writes::default(), resends, changed })
+        Arc::new(Self { state, rng, trace, messages, writes: Writes::default(), resends, changed })
     }
 
     /// Breaks calls that have been blocked for longer than they bear. Never ends.
@@ -226,8 +226,8 @@ impl SimNet {
             }
             call.dead = true;
             let wait = match loud {
-                true => self.dice.micros(100, 20_000),
-                false => self.dice.millis(2_000, 8_000),
+                true => self.rng.micros(100, 20_000),
+                false => self.rng.millis(2_000, 8_000),
             };
             let broken = call.broken.clone();
             tokio::spawn(async move {
@@ -300,7 +300,7 @@ impl SimNet {
         if !slow.is_zero() {
             *state.counts.entry("slowed").or_default() += 1;
         }
-        state.weather.latency(&self.dice, slow)
+        state.weather.latency(&self.rng, slow)
     }
 
     /// Whether a unary message is lost.
@@ -311,13 +311,13 @@ impl SimNet {
             false => state.weather.lose_request_permille,
         };
         let link = state.links.get(&(from, to)).map_or(0, |link| link.loss_permille);
-        self.dice.permille(weather + link)
+        self.rng.permille(weather + link)
     }
 
     /// Whether a unary request arrives twice.
     pub(super) fn doubles(&self) -> bool {
         let permille = self.state.lock().weather.duplicate_permille;
-        self.dice.permille(permille)
+        self.rng.permille(permille)
     }
 
     /// How much later it does.
@@ -331,14 +331,14 @@ impl SimNet {
     /// Whether a frame breaks its stream.
     pub(super) fn resets(&self) -> bool {
         let permyriad = self.state.lock().weather.reset_permyriad;
-        permyriad > 0 && self.dice.below(10_000) < permyriad
+        permyriad > 0 && self.rng.below(10_000) < permyriad
     }
 
     pub(super) fn begin(&self, from: MachineId, to: MachineId, broken: CancellationToken) -> u64 {
         // As keep-alive does, mostly; some connections hang for much longer, as behind a firewall that forgot them.
-        let patience = match self.dice.permille(150) {
-            true => self.dice.millis(5_000, 20_000),
-            false => self.dice.millis(2_000, 3_500),
+        let patience = match self.rng.permille(150) {
+            true => self.rng.millis(5_000, 20_000),
+            false => self.rng.millis(2_000, 3_500),
         };
         let call = Call { from, to, broken, dead: false, patience, blocked_since: None };
         let mut state = self.state.lock();
@@ -394,7 +394,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_answers_pass_until_all_is_healed() {
-        let net = SimNet::new(Dice::new(1), Arc::new(Trace::new(None).expect("no file")));
+        let net = SimNet::new(Rng::new(1), Arc::new(Trace::new(None).expect("no file")));
         let [one, other] = [(1, 2), (2, 1)].map(|(from, to)| net.begin(from, to, CancellationToken::new()));
         net.block(2, 1);
         net.let_answers(2, 1);

@@ -7,7 +7,7 @@ use flotilla_proto::kv_v1::{Code, CommandRequest, CommandStreamRequest, CommandS
 use flotilla_types::Wire as _;
 use parking_lot::Mutex;
 
-use crate::dice::Dice;
+use flotilla_env::Rng;
 
 /// How many are kept: the last ones, of some seconds.
 const DONE_MAX: usize = 300;
@@ -32,11 +32,11 @@ impl Writes {
     }
 
     /// One of them; none: nothing is left.
-    pub fn take(&self, dice: &Dice) -> Option<CommandRequest> {
+    pub fn take(&self, rng: &Rng) -> Option<CommandRequest> {
         let mut state = self.0.lock();
         let done = &mut state.as_mut()?.done;
         let last = (done.len() as u64).checked_sub(1)?;
-        done.remove(usize::try_from(dice.range(0, last)).ok()?)
+        done.remove(usize::try_from(rng.range(0, last)).ok()?)
     }
 
     /// A frame of a stream of operations arrived.
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn only_writes_that_were_done_are_kept() {
-        let (writes, dice) = (Writes::default(), Dice::new(1));
+        let (writes, rng) = (Writes::default(), Rng::new(1));
         let command = |tag: u64, is_write: bool| {
             let id = is_write.then_some(WriteId { seq: tag, ..WriteId::default() });
             TaggedCommand { tag, command: Some(CommandRequest { id, ..CommandRequest::default() }) }
@@ -115,15 +115,15 @@ mod tests {
         let answered = frame(&CommandStreamResponse { replies }.to_bytes());
         writes.arrived(9, true, &asked);
         writes.arrived(9, false, &answered);
-        assert_eq!(writes.take(&dice), None, "nobody asked for them to be kept");
+        assert_eq!(writes.take(&rng), None, "nobody asked for them to be kept");
         writes.keep();
         writes.arrived(9, true, b"open");
         writes.arrived(9, true, &asked);
         writes.arrived(8, false, &answered);
-        assert_eq!(writes.take(&dice), None, "these were answers to others");
+        assert_eq!(writes.take(&rng), None, "these were answers to others");
         writes.arrived(9, false, &[answered.clone(), answered].concat());
         let seq = |write: CommandRequest| write.id.map(|id| id.seq);
-        assert_eq!(writes.take(&dice).and_then(seq), Some(1));
-        assert_eq!(writes.take(&dice), None);
+        assert_eq!(writes.take(&rng).and_then(seq), Some(1));
+        assert_eq!(writes.take(&rng), None);
     }
 }

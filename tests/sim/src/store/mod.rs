@@ -25,9 +25,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tower::util::BoxCloneSyncService;
 
-use crate::dice::Dice;
 use crate::net::MachineId;
 use crate::trace::Trace;
+use flotilla_env::Rng;
 
 use s3::Bucket;
 
@@ -50,7 +50,7 @@ pub struct StoreWeather {
 
 /// The store.
 pub struct SimStore {
-    dice: Dice,
+    rng: Rng,
     trace: Arc<Trace>,
     state: Mutex<State>,
 }
@@ -63,10 +63,10 @@ struct State {
 
 impl SimStore {
     /// An empty store in fine weather.
-    pub fn new(dice: Dice, trace: Arc<Trace>) -> Arc<Self> {
+    pub fn new(rng: Rng, trace: Arc<Trace>) -> Arc<Self> {
         let state =
             State { bucket: Bucket::default(), weather: StoreWeather::default(), counts: BTreeMap::new() };
-        Arc::new(Self { dice, trace, state: Mutex::new(state) })
+        Arc::new(Self { rng, trace, state: Mutex::new(state) })
     }
 
     /// From now on it is like this.
@@ -111,15 +111,15 @@ impl SimStore {
 
     async fn answer(&self, machine: MachineId, request: Request<Bytes>) -> io::Result<Response<Bytes>> {
         let weather = self.state.lock().weather.clone();
-        sleep(self.dice.millis(0, weather.slowest_ms) + self.dice.micros(100, 2_000)).await;
+        sleep(self.rng.millis(0, weather.slowest_ms) + self.rng.micros(100, 2_000)).await;
         if self.state.lock().weather.out {
             self.count("store_refused");
             return Err(io::Error::from(io::ErrorKind::ConnectionRefused));
         }
-        if self.dice.permille(weather.lose_permille) {
+        if self.rng.permille(weather.lose_permille) {
             return self.lost("store_lost_request").await;
         }
-        if self.dice.permille(weather.error_permille) {
+        if self.rng.permille(weather.error_permille) {
             self.count("store_errors");
             return Ok(self.busy());
         }
@@ -127,12 +127,11 @@ impl SimStore {
         let mut answer = self.state.lock().bucket.answer(request);
         let status = answer.status().as_u16();
         self.trace.note(&("store", machine, &what, status, answer.body().len()));
-        sleep(self.dice.millis(0, weather.slowest_ms)).await;
-        if self.dice.permille(weather.lose_answer_permille) {
+        sleep(self.rng.millis(0, weather.slowest_ms)).await;
+        if self.rng.permille(weather.lose_answer_permille) {
             return self.lost("store_lost_answers").await;
         }
-        if self.dice.permille(weather.wrong_etag_permille)
-            && answer.headers().contains_key(http::header::ETAG)
+        if self.rng.permille(weather.wrong_etag_permille) && answer.headers().contains_key(http::header::ETAG)
         {
             self.count("store_wrong_etags");
             let wrong = http::HeaderValue::from_static("\"00000000000000000000000000000000\"");
@@ -142,7 +141,7 @@ impl SimStore {
     }
 
     fn busy(&self) -> Response<Bytes> {
-        let status = match self.dice.permille(500) {
+        let status = match self.rng.permille(500) {
             true => StatusCode::INTERNAL_SERVER_ERROR,
             false => StatusCode::SERVICE_UNAVAILABLE,
         };
@@ -152,7 +151,7 @@ impl SimStore {
     /// Nobody answers, for a while; then the connection breaks.
     async fn lost(&self, what: &'static str) -> io::Result<Response<Bytes>> {
         self.count(what);
-        sleep(Duration::from_millis(self.dice.of(&[1, 50, 1_000, 20_000]))).await;
+        sleep(Duration::from_millis(self.rng.of(&[1, 50, 1_000, 20_000]))).await;
         Err(io::Error::from(io::ErrorKind::ConnectionReset))
     }
 

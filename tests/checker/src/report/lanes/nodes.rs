@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::segments::{Limit, Segment, Segments};
-use crate::record::{ReplicaView, View};
+use crate::history::{ReplicaView, View};
 use crate::report::faults::Effect;
 use crate::report::gathered::Gathered;
 use crate::report::time::ms;

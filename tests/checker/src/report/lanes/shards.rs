@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::segments::{Limit, Segment, Segments};
-use crate::record::{ReplicaView, ShardView};
+use crate::history::{ReplicaView, ShardView};
 use crate::report::gathered::Gathered;
 
 /// Phases in which a group has the shard's rows and answers for it.
@@ -97,7 +97,7 @@ fn see(shards: &mut BTreeMap<u32, Collected>, at: u64, replica: &ReplicaView) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{Line, View};
+    use crate::history::{Line, View};
 
     fn view(at_ns: u64, gid: u64, applied: u64, phase: &str, config: u64) -> Line {
         let shard = ShardView { phase: phase.into(), config, ..ShardView::default() };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_checker::record::Outcome;
+use flotilla_checker::history::Outcome;
 use flotilla_checker::{Limits, judge_within};
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::{Cluster, TINY_SNAPSHOT_ENTRIES, key_of, shards_of};

@@ -23,7 +23,7 @@ fn a_power_cut_keeps_what_is_synced_and_a_prefix_of_the_rest() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..400 {
         let (mut image, file) = image();
-        image.power_cut(&Dice::new(seed));
+        image.power_cut(&Rng::new(seed));
         seen.insert(image.bytes(file).to_vec());
     }
     for whole in [&b"old"[..], b"new", b"newtail"] {
@@ -42,7 +42,7 @@ fn synced_bytes_under_an_unsynced_name_are_lost_with_it() {
         let file = image.create_file(path("/new")).expect("create");
         image.write(file, 0, b"bytes").expect("write");
         image.sync_file(file);
-        image.power_cut(&Dice::new(*seed));
+        image.power_cut(&Rng::new(*seed));
         image.find_file(path("/new")).is_ok()
     });
     let survivors = survivors.count();
@@ -50,7 +50,7 @@ fn synced_bytes_under_an_unsynced_name_are_lost_with_it() {
     let (mut image, _) = image();
     image.rename(path("/a"), path("/b")).expect("rename");
     image.sync_dir(ROOT);
-    image.power_cut(&Dice::new(1));
+    image.power_cut(&Rng::new(1));
     assert!(image.find_file(path("/b")).is_ok() && image.find(path("/a")).is_err());
 }
 
@@ -60,7 +60,7 @@ fn a_failed_sync_is_never_made_good_by_a_later_one() {
     image.forget_file(file);
     image.sync_file(file);
     assert_eq!(image.bytes(file), b"newtail");
-    image.power_cut(&Dice::new(1));
+    image.power_cut(&Rng::new(1));
     assert_eq!(image.bytes(file), b"old");
 }
 

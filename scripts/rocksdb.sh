@@ -1,0 +1,104 @@
+#!/usr/bin/env bash
+# Provides the RocksDB library, once per machine for all clones and build profiles. Prints the directory that holds
+# it on stdout, and where it came from on stderr. scripts/bootstrap.sh passes the directory on to cargo.
+#
+# FLOTILLA_ROCKSDB chooses the origin:
+#   auto    conda if micromamba, mamba or conda is on the PATH and can install it, otherwise source (the default)
+#   conda   conda-forge's shared library. It is ready in seconds, but computes CRC32C without SSE4.2, and binaries
+#           find it through an rpath, so they do not run on other machines
+#   source  the sources bundled with librocksdb-sys, compiled into a static library; for packages and benchmarks
+#
+# Both are kept under FLOTILLA_CACHE_DIR (default: ~/.cache/flotilla).
+
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+# The library must be the version that the bindings were generated for: librocksdb-sys 0.19.0+11.8.1 wraps 11.8.1.
+VERSION=$(sed -n '/^name = "librocksdb-sys"$/ { n; s/.*+\(.*\)"/\1/p; }' Cargo.lock)
+CACHE=$(realpath -m "${FLOTILLA_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/flotilla}")
+readonly VERSION CACHE
+readonly CONDA="$CACHE/rocksdb-$VERSION-conda" SOURCE="$CACHE/rocksdb-$VERSION-source"
+readonly SOURCE_FILES=343 PROGRESS_SECONDS=30
+
+say() { echo "rocksdb: $*" >&2; }
+
+conda_tool() { type -P micromamba || type -P mamba || type -P conda; }
+
+# The marker is written last, so an interrupted installation is started again.
+install_from_conda() {
+    [ ! -e "$CONDA/.complete" ] || return 0
+    local tool
+    tool=$(conda_tool) || { say "none of micromamba, mamba and conda is on the PATH" && return 1; }
+    say "installing $VERSION from conda-forge with ${tool##*/}"
+    rm -rf "$CONDA"
+    "$tool" create --quiet --yes --prefix "$CONDA" --override-channels --channel conda-forge "rocksdb==$VERSION" \
+        </dev/null >&2 && [ -e "$CONDA/lib/librocksdb.so" ] && touch "$CONDA/.complete"
+}
+
+# Cargo shows the whole C++ build as one silent line, so count the object files.
+report_progress() {
+    local began=$SECONDS tick=0
+    while sleep 1 && kill -0 $$ 2>/dev/null; do
+        [ $((++tick % PROGRESS_SECONDS)) = 0 ] || continue
+        say "$(find "$1"/release/build/librocksdb-sys-*/out -name '*.o' 2>/dev/null | wc -l)" \
+            "of about $SOURCE_FILES files compiled, $((SECONDS - began)) s"
+    done
+}
+
+# Lets librocksdb-sys compile the library with its own flags in a scratch directory, and keeps only the archive.
+compile_from_source() {
+    [ ! -e "$SOURCE/lib/librocksdb.a" ] || return 0
+    local build="$SOURCE/build" status=0 reporter
+    say "compiling $VERSION from source. This takes 10 to 60 minutes on two cores, once per machine."
+    report_progress "$build" >&2 9>&- &
+    reporter=$!
+    ROCKSDB_COMPILE=1 cargo build --release --locked -p librocksdb-sys --target-dir "$build" >&2 || status=$?
+    kill "$reporter"
+    [ "$status" = 0 ] || exit "$status"
+    mkdir -p "$SOURCE/lib"
+    mv "$(ls -t "$build"/release/build/librocksdb-sys-*/out/librocksdb.a | sed -n 1p)" "$SOURCE/lib/"
+    rm -rf "$build"
+}
+
+use_conda() {
+    say "using conda-forge's prebuilt $VERSION in $CONDA (FLOTILLA_ROCKSDB=source compiles it instead)"
+    echo "$CONDA/lib"
+}
+
+use_source() {
+    compile_from_source
+    say "using $VERSION compiled from source in $SOURCE"
+    echo "$SOURCE/lib"
+}
+
+mkdir -p "$CACHE"
+# lock NAME: keeps two builds on one machine from writing the same cache entry.
+lock() {
+    exec 9>"$CACHE/rocksdb-$1.lock"
+    flock -n 9 || { say "waiting for another build that is preparing RocksDB in $CACHE" && flock 9; }
+}
+
+case "${FLOTILLA_ROCKSDB:-auto}" in
+    auto)
+        if conda_tool >/dev/null; then
+            lock conda
+            install_from_conda && use_conda && exit
+            say "conda-forge's $VERSION could not be installed; falling back to the sources"
+        fi
+        lock source
+        use_source
+        ;;
+    conda)
+        lock conda
+        install_from_conda || { say "cannot install conda-forge's $VERSION; try FLOTILLA_ROCKSDB=source" && exit 1; }
+        use_conda
+        ;;
+    source)
+        lock source
+        use_source
+        ;;
+    *)
+        say "FLOTILLA_ROCKSDB is '$FLOTILLA_ROCKSDB'; it must be auto, conda or source"
+        exit 2
+        ;;
+esac
