@@ -1,48 +1,65 @@
-# Flotilla's front door. `make up` and `make test` work from a bare Debian machine with Rust and a C++ compiler.
+# `make up` and `make test` work on a bare Debian machine that has Rust, make and a C++ compiler.
 #
-# There is one build profile, release: `up`, `test`, `check` and CI share its artefacts, so RocksDB compiles once.
-# CARGO_TARGET_DIR is honoured; CARGO_FLAGS (say, --locked) go to every cargo command; FLAGS go to `flotilla up`
-# and `flotilla down`, as in: make up FLAGS="--nodes 5 --groups 4"
+# `up`, `lab` and `bench` use the release profile. Tests, lints and `sim` use the dev profile, which has debug
+# assertions on. RocksDB is shared by both (scripts/rocksdb.sh). Once any target has run, plain cargo commands use it too.
+#
+# CARGO_TARGET_DIR is honoured. CARGO_FLAGS (for example --locked) go to every cargo command. FLAGS go to the program
+# that a target runs, as in: make up FLAGS="--nodes 5 --groups 4"
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
+export PATH := $(PATH):$(HOME)/.cargo/bin
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 FLOTILLA := $(TARGET)/release/flotilla
-NIGHT := $(TARGET)/night/flotilla-sim
-# What scripts/bootstrap.sh found out about this machine; empty on an ordinary one.
-ENV := if [ -f .tools/env ]; then . ./.tools/env; fi;
+SOAK := $(TARGET)/soak/flotilla-sim
 CARGO_FLAGS ?=
 FLAGS ?=
 
+# Most end-to-end tests wait rather than compute, so there are more test threads than CPUs.
+TEST_THREADS ?= $(shell echo $$((3 * $$(nproc))))
 FUZZ_SECONDS ?= 10
 SIM_MINUTES ?= 5
-NIGHT_MINUTES ?= 480
+SOAK_MINUTES ?= 480
 
-.PHONY: help up down build test test-large check check-long fuzz sim night chaos plants fmt-check clippy docs deny bench clean bootstrap bootstrap-tests bootstrap-bench
+# Every dev build selects the whole workspace. Cargo chooses the features of dependencies by the selected packages,
+# so a narrower selection would compile them again.
+TEST := cargo test --workspace $(CARGO_FLAGS)
+
+.PHONY: help up down build lab test-fast test test-long test-large check check-long fmt-check clippy docs deny fuzz \
+	sim mutants soak chaos bench clean bootstrap bootstrap-lab bootstrap-tests
 
 help: ## this list
 	@echo "Flotilla: make <target>"
-	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  \1|\2/p' $(MAKEFILE_LIST) | column -t -s '|' 2>/dev/null \
-		|| sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  \1  \2/p' $(MAKEFILE_LIST)
+	@awk -F ':[^#]*## ' '/^[a-z-]+:[^#]*## / { printf "  %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-up: build ## build, start a three-node cluster on this machine, say what to try
+up: build ## build, start a three-node cluster on this machine, and print what to try
 	@$(FLOTILLA) up --detach $(FLAGS)
 
-down: ## stop that cluster politely; its data stays
+down: ## stop that cluster gracefully; its data stays
 	@if [ -x $(FLOTILLA) ]; then $(FLOTILLA) down $(FLAGS); else echo "$(FLOTILLA) is not built; nothing was started from here"; fi
 
-build: bootstrap ## only build the flotilla binary
-	@$(ENV) scripts/progress.sh cargo build --release --workspace $(CARGO_FLAGS)
+build: bootstrap ## build the flotilla binary
+	@cargo build --release -p flotilla-cli $(CARGO_FLAGS)
+
+lab: build bootstrap-lab ## build flotilla-lab (bench, chaos, history check, report) beside it
+	@cargo build --release -p flotilla-lab $(CARGO_FLAGS)
+
+test-fast: bootstrap-lab ## the state machines, the storage layer and a few simulator seeds
+	@$(TEST) --test shardkv --test shardctrler --test raft_store
+	@FLOTILLA_SIM_SECONDS=10 $(TEST) --test sim -- --exact fresh_seeds
 
 test: bootstrap-tests ## the whole test suite
-	@$(ENV) scripts/progress.sh cargo test --release --workspace $(CARGO_FLAGS)
+	@$(TEST) --no-fail-fast -- --test-threads $(TEST_THREADS)
 
-test-large: bootstrap-tests ## 2 GB under writers to a real S3 server and back into another cluster, both ways there (long)
-	@$(ENV) scripts/progress.sh cargo test --release --workspace $(CARGO_FLAGS) two_gigabytes -- --ignored --nocapture --test-threads 1
+test-long: bootstrap-tests ## the slow tests that `test` leaves out: larger models, a million keys, every chaos fault
+	@$(TEST) --no-fail-fast --test model --test e2e --test cli --test lab -- --ignored --skip two_gigabytes --test-threads 1
 
-check: bootstrap fmt-check clippy docs deny ## the read-only gate: format, lints, docs, licences and advisories
+test-large: bootstrap-tests ## dump 2 GB under load to a real S3 server and restore it into another cluster (long)
+	@$(TEST) --release --test e2e --test cli --test lab two_gigabytes -- --ignored --nocapture --test-threads 1
+
+check: fmt-check clippy docs deny ## formatting, lints, documentation, licences and advisories
 	@echo "check: all passed"
 
 check-long: check ## check, then fuzz, then SIM_MINUTES (5) of sim; needs cargo-fuzz
@@ -50,52 +67,54 @@ check-long: check ## check, then fuzz, then SIM_MINUTES (5) of sim; needs cargo-
 	@$(MAKE) --no-print-directory sim FLAGS="--minutes $(SIM_MINUTES)"
 	@echo "check-long: all passed"
 
-fmt-check:
-	@$(ENV) cargo fmt --all --check
+fmt-check: bootstrap-lab
+	@cargo fmt --all --check
 
-clippy:
-	@$(ENV) scripts/progress.sh cargo clippy --release --workspace --all-targets $(CARGO_FLAGS) -- -D warnings
+clippy: bootstrap-lab
+	@cargo clippy --workspace --all-targets $(CARGO_FLAGS) -- -D warnings
 
-docs:
-	@$(ENV) RUSTDOCFLAGS="-D warnings" scripts/progress.sh cargo doc --release --workspace --no-deps $(CARGO_FLAGS)
+docs: bootstrap-lab
+	@RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(CARGO_FLAGS)
 
 deny:
-	@$(ENV) if cargo deny --version >/dev/null 2>&1; then cargo deny check; else \
+	@if cargo deny --version >/dev/null 2>&1; then cargo deny check; else \
 		echo "deny: cargo-deny is not installed, so licences and advisories were NOT checked (cargo install --locked cargo-deny)"; fi
 
-fuzz: build ## search for inputs that break something, FUZZ_SECONDS (10) for each target; needs cargo-fuzz
-	@$(ENV) scripts/fuzz.sh $(FUZZ_SECONDS)
+fuzz: bootstrap ## run each fuzz target for FUZZ_SECONDS (10); needs cargo-fuzz
+	@scripts/fuzz.sh $(FUZZ_SECONDS)
 
-sim: build ## whole clusters in one process each, from seeds: a minute of them, or FLAGS="--seed N", "--minutes M"
-	@$(TARGET)/release/flotilla-sim $(or $(FLAGS),--minutes 1)
+# Selecting the simulator's test builds its binary with the same features as `make test`.
+sim: bootstrap-lab ## simulate clusters with debug assertions on: for a minute, or FLAGS="--seed N", "--minutes M"
+	@cargo build --workspace --test sim $(CARGO_FLAGS)
+	@$(TARGET)/debug/flotilla-sim $(or $(FLAGS),--minutes 1)
 
-night: build ## planted bugs, seeds on the wire, on RocksDB, of B17, then sim for NIGHT_MINUTES (480), built for speed (builds apart; long)
-	@$(ENV) scripts/night-build.sh $(TARGET) $(CARGO_FLAGS)
-	@$(NIGHT) --plants --tries 3 --first-seed $$(date +%s)
-	@$(NIGHT) --wire --seeds 300
-	@$(NIGHT) --rocks --seeds 300
-	@$(NIGHT) --matrix --from $$(date +%s)
-	@$(NIGHT) --minutes $(NIGHT_MINUTES) $(FLAGS)
+mutants: bootstrap ## inject each known bug and count the seeds until the simulator finds it (long)
+	@cargo run --release -p flotilla-sim --features mutants $(CARGO_FLAGS) -- --mutants $(FLAGS)
 
-chaos: build ## faults on real processes, as root in network namespaces; FLAGS go to `flotilla chaos`
-	@$(FLOTILLA) chaos $(FLAGS)
+soak: bootstrap ## mutants, seeds over TCP and on RocksDB, faults at each step of a move, then SOAK_MINUTES (480) of seeds
+	@scripts/soak-build.sh $(TARGET) $(CARGO_FLAGS)
+	@$(SOAK) --mutants --tries 3 --first-seed $$(date +%s)
+	@$(SOAK) --wire --seeds 300
+	@$(SOAK) --rocks --seeds 300
+	@$(SOAK) --matrix --from $$(date +%s)
+	@$(SOAK) --minutes $(SOAK_MINUTES) $(FLAGS)
 
-plants: build ## plant each known bug and count the seeds until it is found (builds apart, as night does; long)
-	@$(ENV) scripts/night-build.sh $(TARGET) $(CARGO_FLAGS)
-	@$(NIGHT) --plants $(FLAGS)
+chaos: lab ## inject faults into real processes, as root in network namespaces; FLAGS go to `flotilla-lab chaos`
+	@$(FLOTILLA)-lab chaos $(FLAGS)
 
-bench: bootstrap-bench ## beside etcd and redis, into wiki/Performance.md; then start, idle cost, moves. BENCH_SECONDS (3), BENCH_ROUNDS (1)
-	@$(ENV) scripts/progress.sh cargo build --release --workspace $(CARGO_FLAGS)
+bench: ## compare with etcd and Redis, into wiki/Performance.md; compiles RocksDB. BENCH_SECONDS (3), BENCH_ROUNDS (1)
+	@FLOTILLA_ROCKSDB=source $(MAKE) --no-print-directory lab
+	@FLOTILLA_ROCKSDB=source scripts/bootstrap.sh --bench
 	@scripts/bench.sh $(FLOTILLA)
 
-clean: ## remove what was built here (a target directory elsewhere stays)
+clean: ## remove what was built here; RocksDB's cache and a target directory elsewhere stay
 	rm -rf target .tools
 
 bootstrap:
 	@scripts/bootstrap.sh
 
+bootstrap-lab:
+	@scripts/bootstrap.sh --lab
+
 bootstrap-tests:
 	@scripts/bootstrap.sh --tests
-
-bootstrap-bench:
-	@scripts/bootstrap.sh --bench

@@ -30,7 +30,7 @@ fail() {
     exit 1
 }
 
-[ -x "$FLOTILLA" ] || fail "there is no $FLOTILLA; build it with: make build"
+[ -x "$FLOTILLA" ] && [ -x "$FLOTILLA-lab" ] || fail "$FLOTILLA or $FLOTILLA-lab is missing; build them with: make lab"
 mkdir -p "$PARENT"
 dir=$(mktemp -d "$PARENT/bench.XXXXXX")
 case $(stat -f -c %T "$dir") in
@@ -86,7 +86,7 @@ start_redis() {
 answers() {
     local try
     for try in $(seq 50); do
-        "$FLOTILLA" bench --target "$1" --etcd "$(etcd_endpoints)" --redis "127.0.0.1:$((BASE + 421))" --disk "$dir" \
+        "$FLOTILLA-lab" bench --target "$1" --etcd "$(etcd_endpoints)" --redis "127.0.0.1:$((BASE + 421))" --disk "$dir" \
             --clients 1 --keys 1 --warm-up 0 --duration 50ms >"$dir/probe" 2>&1 && return
         sleep 0.2
     done
@@ -121,7 +121,7 @@ arguments=()
 if [ -n "$PAGE" ]; then
     arguments+=(--page "$PAGE" --plot "$(dirname "$PAGE")/performance.svg")
 fi
-"$FLOTILLA" bench matrix --target "$targets" --etcd "$(etcd_endpoints)" --redis "127.0.0.1:$((BASE + 421))" --disk "$dir" \
+"$FLOTILLA-lab" bench matrix --target "$targets" --etcd "$(etcd_endpoints)" --redis "127.0.0.1:$((BASE + 421))" --disk "$dir" \
     --ops "$OPS" --clients "$CLIENTS" --duration "$SECONDS_EACH" --warm-up 1s --rounds "$ROUNDS" \
     --figures "$PARENT/bench-figures.json" "${words[@]}" "${arguments[@]}"
 say "every figure is in $PARENT/bench-figures.json${PAGE:+, the table in $PAGE}"
@@ -158,5 +158,5 @@ report "idle: bytes written by each node, before" "$written"
 report "  and $IDLE_SECONDS s later" "$(per_node written_bytes)"
 report "idle: memory, resident kB of each node" "$(per_node resident_kb)"
 report "idle: disk, kB of each node" "$(per_node disk_kb)"
-"$FLOTILLA" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES"
-"$FLOTILLA" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES" --filled --idle --peace 8s
+"$FLOTILLA-lab" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES"
+"$FLOTILLA-lab" bench move --moves "$MOVES" --shard-bytes "$SHARD_BYTES" --filled --idle --peace 8s

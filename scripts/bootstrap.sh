@@ -1,16 +1,14 @@
 #!/usr/bin/env bash
-# Makes a bare Debian machine able to build Flotilla: checks every tool, installs what it may, and says exactly
-# what to install otherwise. Run by `make up`, `make test` and `.ci/run`; harmless to repeat, silent work in
-# well under a second when nothing is missing.
+# Prepares a bare Debian machine for building Flotilla: checks every tool, installs what it has the rights to, and
+# otherwise says what to install. The Makefile runs it; when nothing is missing it takes well under a second.
 #
-#   scripts/bootstrap.sh            what building needs
-#   scripts/bootstrap.sh --tests    also what the tests need: a word list (wamerican), a browser (chromium), iproute2, iptables, eatmydata, strace, datefudge
-#   scripts/bootstrap.sh --bench    also whom benchmarks compare with: etcd-server and redis-server
+#   scripts/bootstrap.sh            what the flotilla binary needs: Rust, g++, libclang, RocksDB (scripts/rocksdb.sh)
+#   scripts/bootstrap.sh --lab      also protoc, for the etcd client of flotilla-lab. Our own .proto files do not need it
+#   scripts/bootstrap.sh --tests    also a word list, chromium, iproute2, iptables, eatmydata, strace and datefudge
+#   scripts/bootstrap.sh --bench    also the peers of the benchmarks: etcd-server and redis-server
 #
-# What a shell must know to build here (a PATH, where libclang is) is written to .tools/env, which the Makefile
-# reads; it is empty on an ordinary machine. Nothing outside .tools/ is touched except through apt-get and rustup.
-# Our .proto files are compiled by protox, which is Rust. The build of the etcd client (for `flotilla bench`) asks for protoc: where it
-# is not here and cannot be installed, the program of protox takes its place.
+# What cargo must know about this machine is written to .tools/cargo.toml, which .cargo/config.toml includes. Apart
+# from .tools/ and RocksDB's cache, the machine is changed only through apt-get and rustup.
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -22,23 +20,24 @@ readonly PROTOX=0.10.0               # understands protoc's arguments, as far as
 readonly LIBCLANG_WHEEL=libclang==18.1.1
 readonly WORDS=/usr/share/dict/american-english
 
-with_tests=false
-with_peers=false
-case "${1-}" in
-    "") ;;
-    --tests) with_tests=true ;;
-    --bench) with_peers=true ;;
+readonly MODE=${1-}
+case "$MODE" in
+    "" | --lab | --tests | --bench) ;;
     *)
-        echo "bootstrap: unknown argument '$1'; there are --tests and --bench" >&2
+        echo "bootstrap: unknown argument '$MODE'; the choices are --lab, --tests and --bench" >&2
         exit 2
         ;;
 esac
 
-# A shell that has already read .tools/env must not make us believe that libclang is the system's.
-[ "${LIBCLANG_PATH-}" != "$PWD/.tools/libclang/clang/native" ] || unset LIBCLANG_PATH
-
 problems=0
-exports=()
+cargo_env=()
+rpath=
+
+# for_cargo NAME VALUE: sets a variable for every cargo command in this clone, unless the caller has set it.
+for_cargo() {
+    cargo_env+=("$1 = '$2'")
+    [ -n "${!1-}" ] || export "$1=$2"
+}
 
 say() { echo "bootstrap: $*" >&2; }
 
@@ -105,7 +104,6 @@ check_compiler() {
 check_rust() {
     if ! have cargo && [ -x "$HOME/.cargo/bin/cargo" ]; then
         PATH="$HOME/.cargo/bin:$PATH"
-        exports+=("export PATH=\"\$HOME/.cargo/bin:\$PATH\"")
     fi
     if ! have cargo; then
         problem "cargo (Rust $RUST_MIN)" \
@@ -171,9 +169,7 @@ has_clang_headers() {
 
 export_gcc_headers() {
     have g++ || return 0
-    local args
-    args="-isystem $(g++ -print-file-name=include)"
-    exports+=("export BINDGEN_EXTRA_CLANG_ARGS=\"\${BINDGEN_EXTRA_CLANG_ARGS-$args}\"")
+    for_cargo BINDGEN_EXTRA_CLANG_ARGS "-isystem $(g++ -print-file-name=include)"
 }
 
 check_libclang() {
@@ -191,7 +187,7 @@ check_libclang() {
             return 0
         }
     fi
-    exports+=("export LIBCLANG_PATH=\"\${LIBCLANG_PATH-$PWD/$dir}\"")
+    for_cargo LIBCLANG_PATH "$PWD/$dir"
     export_gcc_headers
 }
 
@@ -227,27 +223,34 @@ protoc_works() {
     return "$status"
 }
 
+readonly PROTOX_ROOT=.tools/protox
+
+# Where protoc is missing and cannot be installed, the protox program takes its place.
 check_protoc() {
-    protoc_works && return
+    if [ -x "$PROTOX_ROOT/bin/protox" ] || protoc_works; then return; fi
     apt_install protobuf-compiler && apt_install libprotobuf-dev && protoc_works && return
-    local root=.tools/protox
-    if [ ! -x "$root/bin/protox" ]; then
-        say "protoc is not here: building protox $PROTOX in its place, into $root (cargo)"
-        have cargo && CARGO_TARGET_DIR="$root/target" cargo install --quiet --locked protox --version "$PROTOX" --features bin \
-            --root "$root" </dev/null >&2 && rm -rf "$root/target"
-    fi
-    if [ -x "$root/bin/protox" ]; then
-        exports+=("export PROTOC=\"\${PROTOC-$PWD/$root/bin/protox}\"")
+    say "protoc is missing: building protox $PROTOX in its place, into $PROTOX_ROOT (cargo)"
+    have cargo && CARGO_TARGET_DIR="$PROTOX_ROOT/target" cargo install --quiet --locked protox --version "$PROTOX" \
+        --features bin --root "$PROTOX_ROOT" </dev/null >&2 && rm -rf "$PROTOX_ROOT/target" && return
+    problem "protoc (the etcd client's messages are generated with it)" \
+        "install it as root:  apt-get install -y protobuf-compiler libprotobuf-dev"
+}
+
+provide_rocksdb() {
+    local dir=${ROCKSDB_LIB_DIR-}
+    if [ -n "$dir" ]; then
+        say "using the RocksDB in $dir, because ROCKSDB_LIB_DIR is set"
     else
-        problem "protoc (the etcd client's messages are generated with it)" \
-            "install it as root:  apt-get install -y protobuf-compiler libprotobuf-dev"
+        dir=$(scripts/rocksdb.sh)
     fi
+    for_cargo ROCKSDB_LIB_DIR "$dir"
+    if [ -e "$dir/librocksdb.so" ]; then rpath=$dir; else for_cargo ROCKSDB_STATIC 1; fi
 }
 
 check_disk() {
     local target="${CARGO_TARGET_DIR:-target}" place free_gb
-    # Once RocksDB's archive is there, most of the space has been spent.
-    compgen -G "$target/release/build/librocksdb-sys-*/out/librocksdb.a" >/dev/null && return
+    # After a first build, most of the space has been spent.
+    if [ -d "$target/release" ] || [ -d "$target/debug" ]; then return; fi
     place=$target
     while [ ! -d "$place" ]; do place=$(dirname "$place"); done
     free_gb=$(($(df -Pk "$place" | awk 'NR == 2 { print $4 }') / 1024 / 1024))
@@ -285,25 +288,30 @@ check_peers() {
     done
 }
 
-# Only writes when something changed, so that nothing depending on the file is made again.
-write_env() {
+write_cargo_config() {
     mkdir -p .tools
-    local text="# Written by scripts/bootstrap.sh; read by the Makefile."
-    [ ${#exports[@]} = 0 ] || text+=$'\n'$(printf '%s\n' "${exports[@]}")
-    [ -f .tools/env ] && [ "$(cat .tools/env)" = "$text" ] || printf '%s\n' "$text" >.tools/env
+    [ ! -x "$PROTOX_ROOT/bin/protox" ] || for_cargo PROTOC "$PWD/$PROTOX_ROOT/bin/protox"
+    {
+        echo "# Written by scripts/bootstrap.sh and included by .cargo/config.toml."
+        printf '%s\n' "[env]" "${cargo_env[@]}"
+        [ -z "$rpath" ] ||
+            printf '%s\n' "[target.'cfg(unix)']" "rustflags = [\"-C\", \"link-arg=-Wl,-rpath,$rpath\"]"
+    } >".tools/cargo.toml.$$"
+    mv ".tools/cargo.toml.$$" .tools/cargo.toml
 }
 
 check_compiler
 check_rust
 check_libclang
-check_protoc
 check_disk
-if $with_tests; then check_words && check_chromium && check_fault_tools; fi
-if $with_peers; then check_peers; fi
+[ -z "$MODE" ] || check_protoc
+if [ "$MODE" = --tests ]; then check_words && check_chromium && check_fault_tools; fi
+if [ "$MODE" = --bench ]; then check_peers; fi
 
 if [ "$problems" -gt 0 ]; then
     echo >&2
     say "$problems missing; nothing was built"
     exit 1
 fi
-write_env
+provide_rocksdb
+write_cargo_config

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::check::{Verdicts, judge_within};
 use crate::history::{Event, Fault, Line, Operation, Run, View, Violation};
-use crate::invariants::{Invariants, substance};
+use crate::invariants::{Invariants, non_vacuity};
 use crate::read::ReadError;
 use crate::verdict::Limits;
 

@@ -20,15 +20,15 @@ fn missing<'a>(page: &'a str, corpus: &'a str) -> Vec<&'a str> {
 
 #[test]
 fn ledger_and_corpus_have_the_same_seeds() {
-    let (page, corpus) = (root().join("wiki/Testing.md"), root().join("sim/corpus/seeds.txt"));
+    let (page, corpus) = (root().join("wiki/Testing.md"), root().join("tests/sim/corpus/seeds.txt"));
     let (page, corpus) = (read(&page), read(&corpus));
     assert!(seeds(&page).len() > 10, "the ledger is not where it was");
     let found = missing(&page, &corpus);
-    assert!(found.is_empty(), "these belong into both wiki/Testing.md and sim/corpus/seeds.txt: {found:?}");
+    assert!(found.is_empty(), "these belong into both wiki/Testing.md and tests/sim/corpus/seeds.txt: {found:?}");
 }
 
 #[test]
-fn saboteurs_are_flagged() {
+fn violations_are_reported() {
     let page =
         "| found by | what |\n| sim seeds 7, 80 | it |\n| sim seed 9, no faults | 3 |\n| reading | 4 |\n";
     assert_eq!(missing(page, "# --seed 80\n--seed 7 --calm # why\n--seed 9\n--seed 4\n"), ["4", "80"]);

@@ -1,4 +1,4 @@
-//! Pages do not lie about the house: what they name exists, and each has one title.
+//! The paths and links in Markdown pages exist, and each page has one title.
 
 use std::path::Path;
 
@@ -69,22 +69,22 @@ fn complaints(path: &Path, page: &str, at_root: &[String]) -> Vec<String> {
 #[test]
 fn pages_name_what_exists_and_have_one_title() {
     let pages = files(&root(), &["md"]);
-    assert!(pages.len() > 5, "the book is missing: only {} pages found", pages.len());
+    assert!(pages.len() > 5, "the wiki is missing: only {} pages found", pages.len());
     let top = at_root();
     let found: Vec<_> = pages.iter().flat_map(|path| complaints(path, &read(path), &top)).collect();
     assert!(found.is_empty(), "\n{}\n", found.join("\n"));
 }
 
 #[test]
-fn saboteurs_are_flagged() {
-    let top = ["types".to_owned(), "scripts".to_owned()];
+fn violations_are_reported() {
+    let top = ["proto".to_owned(), "scripts".to_owned()];
     let path = root().join("wiki/Home.md");
     let count = |page: &str| complaints(&path, page, &top).len();
     assert_eq!(
-        count("# T\n`types/src/lib.rs:12`, `get/put`, `types/src/`\n```\n# not a title\n`types/no`\n```\n"),
+        count("# T\n`proto/src/lib.rs:12`, `get/put`, `proto/src/`\n```\n# not a title\n`proto/no`\n```\n"),
         0
     );
-    assert_eq!(count("# T\nsee `types/src/no_such_file.rs`\n"), 1);
+    assert_eq!(count("# T\nsee `proto/src/no_such_file.rs`\n"), 1);
     assert_eq!(
         count("# T\nsee [it](No-such-page.md) and [that](https://example.org/) and [this](#part)\n"),
         1

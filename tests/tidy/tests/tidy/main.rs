@@ -1,0 +1,14 @@
+//! Checks what the compiler and clippy do not, by reading the repository's manifests, sources and pages.
+//!
+//! * `dependencies`: the crate graph is the one in `wiki/Architecture.md`.
+//! * `sources`: no shared source files, one integration-test binary per crate, no oversized files.
+//! * `pages`: the paths and links in the documentation exist.
+//! * `ledger`: every simulator seed that found a bug is in the regression corpus.
+//!
+//! Each scanner has a negative test: a fixture that it must reject.
+
+mod dependencies;
+mod ledger;
+mod pages;
+mod repo;
+mod sources;

@@ -1,0 +1,68 @@
+//! Rules for source files and their layout.
+
+use crate::repo::{files, members, name, read, root};
+
+/// A longer file usually holds more than one concept.
+const FILE_LINES_MAX: usize = 900;
+
+/// Spelled in parts so that this file does not match itself.
+const MARKERS: [&str; 3] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("X", "XX")];
+
+/// Returns whether `line` has a marker that is not followed by a reason in parentheses.
+fn has_bare_marker(line: &str) -> bool {
+    let has_reason = |after: &str| {
+        let reason = after.strip_prefix('(').and_then(|rest| rest.split_once(')'));
+        reason.is_some_and(|(reason, _)| !reason.trim().is_empty())
+    };
+    MARKERS.iter().any(|marker| {
+        line.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == *marker)
+            && line.split(marker).skip(1).any(|after| !has_reason(after))
+    })
+}
+
+fn violations(text: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        if has_bare_marker(line) {
+            found.push(format!("line {number}: write {}(reason), or do it now", MARKERS[0]));
+        }
+        if line.trim_start().starts_with("#[path") {
+            found.push(format!("line {number}: share code through a crate, not by path"));
+        }
+    }
+    if text.lines().count() > FILE_LINES_MAX {
+        found.push(format!("more than {FILE_LINES_MAX} lines: split the file by concept"));
+    }
+    found
+}
+
+#[test]
+fn source_files_follow_the_rules() {
+    let mut found = Vec::new();
+    for path in files(&root(), &["rs", "proto", "sh"]) {
+        found.extend(violations(&read(&path)).iter().map(|what| format!("{}: {what}", name(&path))));
+    }
+    assert!(found.is_empty(), "\n{}\n", found.join("\n"));
+}
+
+/// Every test binary is linked on its own and instantiates generic code again.
+#[test]
+fn each_crate_has_at_most_one_integration_test_binary() {
+    for member in members() {
+        let Ok(entries) = std::fs::read_dir(root().join(&member).join("tests")) else { continue };
+        let binaries: Vec<_> = entries
+            .map(|entry| entry.expect("a directory entry").path())
+            .filter(|path| path.extension().is_some_and(|ext| ext == "rs") || path.join("main.rs").exists())
+            .collect();
+        assert!(binaries.len() <= 1, "{member}: make these modules of one binary: {binaries:?}");
+    }
+}
+
+#[test]
+fn violations_are_reported() {
+    let [todo, fixme, _] = MARKERS;
+    assert_eq!(violations(&format!("// {todo}(needs the dump format)\nlet {todo}S = 1;\n")).len(), 0);
+    assert_eq!(violations(&format!("// {todo}\n// {todo}()\n// {fixme}: soon\n")).len(), 3);
+    assert_eq!(violations("#[path = \"../x.rs\"]\nmod x;\n").len(), 1);
+    assert_eq!(violations(&"\n".repeat(FILE_LINES_MAX + 1)).len(), 1);
+}
