@@ -110,7 +110,9 @@ impl<S: Store> Worker<S> {
             Op::Get => self.get(key).await,
             Op::Append => self.append(key).await,
             Op::Scan => self.scan(key).await,
-            Op::Mixed if self.rng.permille(self.shared.plan.reads_percent * 10) => self.get(key).await,
+            Op::Mixed if self.rng.permille(u64::from(self.shared.plan.reads_percent) * 10) => {
+                self.get(key).await
+            }
             Op::Mixed => self.put(key).await,
         }
     }

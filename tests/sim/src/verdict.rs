@@ -62,7 +62,7 @@ pub fn judge(
     faults: &[Fault],
     healed_ns: Option<u64>,
 ) -> Vec<Violation> {
-    let answered = healed_ns.map(|healed_ns| substance::answered_before(history, healed_ns));
+    let answered = healed_ns.map(|healed_ns| non_vacuity::answered_before(history, healed_ns));
     let limits = Limits { shards: Some(world.plan.shards), ..Limits::default() };
     let dumps = dumps(world);
     let mut history = history.to_vec();
@@ -93,7 +93,7 @@ pub fn judge(
         world.count("idle_runs", u64::from(acknowledged < IDLE));
         let faults_min = usize::from(unmet(world) >= UNMET_MAX);
         let floor = Floor { acknowledged: floor(&world.plan), faults: faults_min };
-        found.extend(substance::check(&answered, faults, floor));
+        found.extend(non_vacuity::check(&answered, faults, floor));
     }
     found
 }
@@ -113,8 +113,8 @@ mod tests {
         let least = Floor { acknowledged: floor(&calm), faults: 0 };
         let history = generate::history(1, &Shape::default());
         let missing = |healed_ns| {
-            let answered = substance::answered_before(&history, healed_ns);
-            substance::check(&answered, &[], least).len()
+            let answered = non_vacuity::answered_before(&history, healed_ns);
+            non_vacuity::check(&answered, &[], least).len()
         };
         assert_eq!(missing(u64::MAX), 0);
         assert_eq!(missing(0), 1, "all was answered after it");

@@ -60,7 +60,7 @@ impl Worker {
             for operation in operations {
                 self.note(operation, &mut seen, &mut done);
             }
-            if rng.permille(self.plan.reconnect_per_mille) {
+            if rng.permille(self.plan.reconnect_per_mille.into()) {
                 client = self.connect().await;
             }
             tokio::select! {
@@ -83,20 +83,20 @@ impl Worker {
         let (plan, stopwatch) = (&self.plan, self.site.stopwatch());
         // The worker's number, since the ids of logical clients depend on the order of events.
         let token = format!("{}{}.{at}", plan.prefix, self.number);
-        let hasty = rng.permille(plan.hasty_per_mille).then(|| rng.duration(plan.hasty.clone()));
+        let hasty = rng.permille(plan.hasty_per_mille.into()).then(|| rng.duration(plan.hasty.clone()));
         let timeout = hasty.map_or(client.timeout(), |timeout| timeout.max(Duration::from_micros(100)));
         let client = &client.with_timeout(timeout);
-        if rng.permille(plan.scan_per_mille) {
+        if rng.permille(plan.scan_per_mille.into()) {
             let (row, page) = (self.keys.row(rng), rng.within(1..6));
             let page = usize::try_from(page).unwrap_or(1);
             return (Kind::Scan, scan(client, &self.site, row, page).await);
         }
-        if rng.permille(plan.expire_per_mille) {
+        if rng.permille(plan.expire_per_mille.into()) {
             let key = self.keys.expiring();
             return (Kind::Expiring, vec![expire(client, stopwatch, who, &key.name, &token, rng).await]);
         }
         let key = self.keys.draw(rng);
-        if rng.permille(plan.batch_per_mille) {
+        if rng.permille(plan.batch_per_mille.into()) {
             let mates = self.keys.mates(&key, client.directory().shards, rng);
             let asked = actions(plan, [vec![key], mates].concat(), &token, seen, rng);
             return (Kind::Batch, together(client, stopwatch, who, asked).await);

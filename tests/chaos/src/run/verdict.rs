@@ -35,7 +35,7 @@ pub(crate) fn judge(recorder: &Recorder, shards: u32, dumps: &[Dump], faults_min
     let parts = u32::try_from(tally.all.div_ceil(AT_A_TIME)).unwrap_or(u32::MAX);
     let mut opinions = Opinions::on(recorder, shards, dumps, parts)?;
     wrong.append(&mut opinions.wrong);
-    wrong.extend(substance::check(&[], &faults, Floor { acknowledged: 0, faults: faults_min }));
+    wrong.extend(non_vacuity::check(&[], &faults, Floor { acknowledged: 0, faults: faults_min }));
     for violation in wrong {
         recorder.put(Line::Violation(violation));
     }

@@ -68,7 +68,7 @@ pub(crate) struct Stage {
     looks: AtomicU64,
     stop: Mutex<Stop>,
     violations: Mutex<Vec<Violation>>,
-    faults: Mutex<Vec<record::Fault>>,
+    faults: Mutex<Vec<history::Fault>>,
     counts: Mutex<BTreeMap<String, u64>>,
 }
 
@@ -115,7 +115,7 @@ impl Stage {
     }
 
     /// A fault is over. One that nobody met is none.
-    fn fault(&self, fault: record::Fault) {
+    fn fault(&self, fault: history::Fault) {
         if fault.evidence.is_empty() {
             return self.count(&format!("{UNMET}{}", fault.kind));
         }
@@ -262,9 +262,9 @@ fn finish(
     let (faults, mut besides) = (std::mem::take(&mut *stage.faults.lock()), vec!["liveness", "panic"]);
     if violations.is_empty() {
         besides.push("I12");
-        let answered = substance::answered_before(&history, healed_ns.unwrap_or_default());
+        let answered = non_vacuity::answered_before(&history, healed_ns.unwrap_or_default());
         let floor = Floor { acknowledged: ACKNOWLEDGED_MIN, faults: 1 };
-        violations.extend(substance::check(&answered, &faults, floor));
+        violations.extend(non_vacuity::check(&answered, &faults, floor));
         violations.extend(undecided(&verdicts.each));
         let what = format!("only {looks} looks at nodes were judged: this run proves nothing");
         let few = Violation { at_ns: 0, by: "floor".to_owned(), what, key: None };
@@ -300,7 +300,7 @@ fn hashed(hash: u64, operation: &Operation) -> u64 {
 }
 
 fn is_unknown(operation: &Operation) -> bool {
-    matches!(operation.outcome, record::Outcome::Unknown { .. }) && !expiry::is(operation)
+    matches!(operation.outcome, history::Outcome::Unknown { .. }) && !expiry::is(operation)
 }
 
 fn operation(line: &Line) -> Option<Operation> {

@@ -85,7 +85,8 @@ fn is_allowed(name: &str, section: &str, package: &str) -> bool {
     let in_tests = section == "dev-dependencies";
     let lists = |list: &str, item: &str| list.split(' ').any(|listed| listed == item);
     if let Some(ours) = package.strip_prefix("flotilla-") {
-        return product(name).is_none_or(|allowed| lists(allowed, ours) || (in_tests && product(ours).is_none()));
+        return product(name)
+            .is_none_or(|allowed| lists(allowed, ours) || (in_tests && product(ours).is_none()));
     }
     if let Some((_, owner)) = CONFINED.iter().find(|(library, _)| *library == package) {
         return name == *owner;
@@ -96,8 +97,9 @@ fn is_allowed(name: &str, section: &str, package: &str) -> bool {
 fn violations(name: &str, manifest: &Table) -> Vec<String> {
     let forbidden =
         dependencies(manifest).into_iter().filter(|(section, package)| !is_allowed(name, section, package));
-    let mut found: Vec<_> =
-        forbidden.map(|(section, package)| format!("{name} must not have {package} in [{section}]")).collect();
+    let mut found: Vec<_> = forbidden
+        .map(|(section, package)| format!("{name} must not have {package} in [{section}]"))
+        .collect();
     if manifest.get("lints").and_then(|lints| lints.get("workspace")) != Some(&Value::Boolean(true)) {
         found.push(format!("{name} does not inherit the workspace's lints: [lints] workspace = true"));
     }
@@ -140,7 +142,9 @@ fn every_crate_is_a_known_product_crate_or_a_harness() {
 #[test]
 fn pure_crates_ban_what_would_make_replicas_diverge() {
     let expected = read(&root().join("common/types/clippy.toml"));
-    for ban in "HashMap HashSet Instant SystemTime std::fs:: std::net:: std::thread:: std::env:: rand::".split(' ') {
+    for ban in
+        "HashMap HashSet Instant SystemTime std::fs:: std::net:: std::thread:: std::env:: rand::".split(' ')
+    {
         assert!(expected.contains(ban), "common/types/clippy.toml does not ban {ban}");
     }
     let shared: Table = read(&root().join("clippy.toml")).parse().expect("TOML");

@@ -24,7 +24,10 @@ fn ledger_and_corpus_have_the_same_seeds() {
     let (page, corpus) = (read(&page), read(&corpus));
     assert!(seeds(&page).len() > 10, "the ledger is not where it was");
     let found = missing(&page, &corpus);
-    assert!(found.is_empty(), "these belong into both wiki/Testing.md and tests/sim/corpus/seeds.txt: {found:?}");
+    assert!(
+        found.is_empty(),
+        "these belong into both wiki/Testing.md and tests/sim/corpus/seeds.txt: {found:?}"
+    );
 }
 
 #[test]
