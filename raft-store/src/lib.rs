@@ -61,6 +61,6 @@ pub use ids::{Peer, ReplicaId, ReplicaIdError};
 pub use log::engine::{LogEngine, Visit};
 pub use log::writer::Writer;
 pub use state::engine::{DataEngine, EngineHints};
-pub use state::export_checkpoint::Pin;
+pub use state::export_checkpoint::ExportCheckpoint;
 pub use store::{DiskIdentity, Store, StoreOptions};
 pub use transport::server::RaftServer;

@@ -8,7 +8,7 @@ use flotilla_cloud_migration::record::Record;
 use flotilla_dump::{Codec, DumpWriter, FORMAT, FileHeader, Position, ShardFacts};
 use flotilla_env::RateLimiter;
 use flotilla_objstore::in_turn;
-use flotilla_raft_store::{File as DiskFile, OpenMode, Pin};
+use flotilla_raft_store::{ExportCheckpoint, File as DiskFile, OpenMode};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::export::Exported;
 use flotilla_types::{EngineError, ShardId};
@@ -23,7 +23,7 @@ const STEP_BYTES: usize = 4 << 20;
 
 /// A file being written: between two steps nothing is held but the writer and where it is.
 pub(super) struct DumpFileWriter {
-    pin: Arc<Pin<ShardKv>>,
+    pin: Arc<ExportCheckpoint<ShardKv>>,
     shard: ShardId,
     writer: DumpWriter<Growing>,
     next: Vec<u8>,
@@ -43,7 +43,7 @@ impl DumpFileWriter {
         staging: &StagingArea,
         record: &Record,
         file: &File,
-        pin: Arc<Pin<ShardKv>>,
+        pin: Arc<ExportCheckpoint<ShardKv>>,
     ) -> Result<Self, StepError> {
         staging.make_folder(record.dump_id())?;
         let path = staging.unfinished(record.dump_id(), file.index);
@@ -151,7 +151,7 @@ pub(super) enum StepError {
     Io(#[from] io::Error),
 }
 
-fn header(record: &Record, file: &File, pin: &Pin<ShardKv>) -> Option<FileHeader> {
+fn header(record: &Record, file: &File, pin: &ExportCheckpoint<ShardKv>) -> Option<FileHeader> {
     let Exported { counter, time_ms, floor_ms, .. } = pin.machine().export_of(ShardId(file.shard))?;
     let uncompressed = record.options.as_ref().is_some_and(|options| options.uncompressed);
     Some(FileHeader {

@@ -14,7 +14,7 @@ use flotilla_cloud_migration::limits::FILES_MAX;
 use flotilla_cloud_migration::record::{Freeze, Record};
 use flotilla_dump::{RowKind, RowRef};
 use flotilla_objstore::in_turn;
-use flotilla_raft_store::{Group, Pin, Role};
+use flotilla_raft_store::{ExportCheckpoint, Group, Role};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::RowKind as KvRowKind;
 use flotilla_shardkv::export::{ExportRow, Exported};
@@ -122,7 +122,11 @@ pub struct Dumper {
 
 impl Dumper {
     /// Pins the replica of a group here, once for a migration. One that is just being opened is waited for, like one that lags.
-    pub async fn pin(&self, record: &Record, gid: GroupId) -> Result<Arc<Pin<ShardKv>>, DumpError> {
+    pub async fn pin(
+        &self,
+        record: &Record,
+        gid: GroupId,
+    ) -> Result<Arc<ExportCheckpoint<ShardKv>>, DumpError> {
         let Self { replicas, staging, .. } = self;
         if let Some(pin) = staging.pin(record.dump_id(), gid) {
             return Ok(pin);
@@ -235,7 +239,12 @@ fn check(record: &Record, gid: GroupId, freeze: Freeze, machine: &ShardKv) -> Re
 }
 
 // Equal pieces, cut between rows. The last one is what is left: nobody reads it to cut it, nor a shard that is one piece.
-fn cut(pin: &Pin<ShardKv>, of: Exported, file_bytes: u64, most: u32) -> Result<Vec<Planned>, EngineError> {
+fn cut(
+    pin: &ExportCheckpoint<ShardKv>,
+    of: Exported,
+    file_bytes: u64,
+    most: u32,
+) -> Result<Vec<Planned>, EngineError> {
     let Exported { shard, bytes, .. } = of;
     let pieces = bytes.div_ceil(file_bytes).clamp(1, most.into());
     let piece_bytes = bytes.div_ceil(pieces).max(1);

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use flotilla_cloud_migration::record::Record;
 use flotilla_env::RateLimiter;
 use flotilla_objstore::{LocalFile, LocalFiles};
-use flotilla_raft_store::{Disk, File, Files, OpenMode, Pin, blocking};
+use flotilla_raft_store::{Disk, ExportCheckpoint, File, Files, OpenMode, blocking};
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ pub struct StagingArea(Arc<Inner>);
 struct Inner {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    pins: Mutex<BTreeMap<(u64, GroupId), Arc<Pin<ShardKv>>>>,
+    pins: Mutex<BTreeMap<(u64, GroupId), Arc<ExportCheckpoint<ShardKv>>>>,
     /// Held while a folder is made: whoever finds it there relies on it. Inside, the migrations that get none any more.
     making: Mutex<BTreeSet<u64>>,
     /// The rate of the newest migration that was dumped.
@@ -159,12 +159,17 @@ impl StagingArea {
         held.1.clone()
     }
 
-    pub(super) fn pin(&self, id: u64, gid: GroupId) -> Option<Arc<Pin<ShardKv>>> {
+    pub(super) fn pin(&self, id: u64, gid: GroupId) -> Option<Arc<ExportCheckpoint<ShardKv>>> {
         self.0.pins.lock().get(&(id, gid)).cloned()
     }
 
     /// Keeps a pin, unless there is one: the first one counts.
-    pub(super) fn keep(&self, id: u64, gid: GroupId, pin: Pin<ShardKv>) -> Arc<Pin<ShardKv>> {
+    pub(super) fn keep(
+        &self,
+        id: u64,
+        gid: GroupId,
+        pin: ExportCheckpoint<ShardKv>,
+    ) -> Arc<ExportCheckpoint<ShardKv>> {
         self.0.pins.lock().entry((id, gid)).or_insert_with(|| Arc::new(pin)).clone()
     }
 }

@@ -15,21 +15,24 @@ use crate::error::StoreError;
 use crate::group::Group;
 use crate::ids::ReplicaId;
 
-/// One moment of one replica. Its files go with it.
-pub struct Pin<M: StateMachine> {
+/// A replica's state machine and data at one applied index. Dropping it deletes its files.
+pub struct ExportCheckpoint<M: StateMachine> {
     replica: ReplicaId,
     machine: Arc<M>,
     db: Db,
     applied: Applied,
 }
 
-impl<M: StateMachine> std::fmt::Debug for Pin<M> {
+impl<M: StateMachine> std::fmt::Debug for ExportCheckpoint<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pin").field("replica", &self.replica).field("index", &self.index()).finish()
+        f.debug_struct("ExportCheckpoint")
+            .field("replica", &self.replica)
+            .field("index", &self.index())
+            .finish()
     }
 }
 
-impl<M: StateMachine> Pin<M> {
+impl<M: StateMachine> ExportCheckpoint<M> {
     /// Of which replica.
     pub fn replica(&self) -> ReplicaId {
         self.replica
@@ -54,7 +57,7 @@ impl<M: StateMachine> Pin<M> {
 
 impl<M: StateMachine> Group<M> {
     /// Pins some moment between the call and its return, while applies go on.
-    pub fn pin(&self) -> Result<Pin<M>, StoreError> {
+    pub fn pin(&self) -> Result<ExportCheckpoint<M>, StoreError> {
         let replica = &self.inner.replica;
         blocking(|| replica.pin())
             .map_err(|error| StoreError::engine(format!("pin of {}", replica.id), error))
@@ -62,7 +65,7 @@ impl<M: StateMachine> Group<M> {
 }
 
 impl<M: StateMachine> Replica<M> {
-    fn pin(&self) -> Result<Pin<M>, EngineError> {
+    fn pin(&self) -> Result<ExportCheckpoint<M>, EngineError> {
         let live = self.view.read().db.clone();
         let path = self.dir.temporary();
         let guard = self.dir.guard(path.clone());
@@ -74,6 +77,11 @@ impl<M: StateMachine> Replica<M> {
             let rows = MachineRows(engine.snapshot());
             (Applied::read(&*rows.0)?, M::open(&self.options, &rows)?)
         };
-        Ok(Pin { replica: self.id, machine: Arc::new(machine), db: Db { engine, guard }, applied })
+        Ok(ExportCheckpoint {
+            replica: self.id,
+            machine: Arc::new(machine),
+            db: Db { engine, guard },
+            applied,
+        })
     }
 }
