@@ -1,4 +1,4 @@
-//! How fast planted bugs are found (`types/src/mutants.rs`): seeds are run with one bug until it has been found some times,
+//! How fast planted bugs are found (`common/types/src/mutants.rs`): seeds are run with one bug until it has been found some times,
 //! for each bug, and a table tells of it.
 //!
 //! A complaint counts only if the same seed makes none of that kind without the bug.

@@ -9,7 +9,7 @@
 //! * Everything that can be long is made short here: operations become buckets of time, views become segments, lists
 //!   are cut at a limit that the page names. So a page stays small however long the run was.
 //! * Verdict, lights, findings and tables are plain HTML and can be read without a script. The charts are drawn by
-//!   `checker/assets/report.js` from the JSON, with uPlot (`checker/assets/uplot`).
+//!   `tests/checker/assets/report.js` from the JSON, with uPlot (`tests/checker/assets/uplot`).
 //! * Text from a run is data: escaped in HTML, and only ever set as text by the script.
 //! * A light is green only where the record says that somebody looked (see [`CHECKED`]).
 //! * Absent on purpose: any judgement. The page shows what checkers found; it finds nothing itself.

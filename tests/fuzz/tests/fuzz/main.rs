@@ -67,7 +67,7 @@ fn wire_has_the_messages_of_every_method() {
     let wanted = rpc_methods::methods().into_iter().flat_map(|method| method.messages);
     let missing: Vec<String> =
         wanted.filter(|message| !names.contains(&&*format!("flotilla_proto::{message}"))).collect();
-    assert!(missing.is_empty(), "fuzz/src/wire.rs lacks {missing:?}");
+    assert!(missing.is_empty(), "tests/fuzz/src/wire.rs lacks {missing:?}");
 }
 
 #[test]
