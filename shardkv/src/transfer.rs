@@ -26,6 +26,9 @@ use crate::values::{ChangeRow, DataRow, SessionRow, sound};
 const ROW_OVERHEAD_BYTES: usize = 12;
 /// Installing a larger chunk row by row takes longer than committing one more chunk.
 const LARGE_CHUNK_BYTES: usize = 64 * 1024;
+/// The maximum size of the chunk that ends the data rows. The target sized its request for an SST, but it applies
+/// this chunk row by row, while the other shards of its group wait.
+const MIXED_CHUNK_BYTES: usize = 256 * 1024;
 /// A target that is more than this many changes behind is far from the end, even if its last round was small.
 /// Each write makes two changes: one of its key and one of its session.
 const CHANGES_FAR: u64 = 2048;
@@ -122,6 +125,7 @@ impl<'r> ChunkBuilder<'r> {
             }
             let begun = TransferCursor::default();
             next = if phase == TransferPhase::Rows {
+                self.bytes_max = self.bytes_max.min(MIXED_CHUNK_BYTES);
                 TransferCursor { phase: TransferPhase::Sessions.into(), counter: next.counter, ..begun }
             } else {
                 let (phase, counter) = (TransferPhase::Delta.into(), self.moving.first);

@@ -39,7 +39,7 @@ pub struct SettingFlags {
     /// ... or after so many bytes of log
     #[arg(long, env = "FLOTILLA_SNAPSHOT_LOG_BYTES", value_name = "BYTES")]
     snapshot_log_bytes: Option<u64>,
-    /// The size that pieces of a moving shard aim at
+    /// The maximum size of a chunk of a moving shard; chunks are smaller under client traffic
     #[arg(long, env = "FLOTILLA_CHUNK_BYTES", value_name = "BYTES")]
     chunk_bytes: Option<u64>,
     /// Pieces with so many bytes of new rows go to replicas as tables, which they keep as they are

@@ -160,6 +160,15 @@ fn the_last_long_chunk_of_rows_is_a_table_too() {
 }
 
 #[test]
+fn the_chunk_that_ends_the_data_rows_carries_few_changes() {
+    let (mut source, _) = owners(10);
+    apply(&mut source, writes(10..10_010, 10_000));
+    let rows = read_chunk(&source, TransferCursor::default(), 4 << 20);
+    let mixed = read_chunk(&source, rows.next.expect("the last row follows"), 4 << 20);
+    assert!(mixed.rows.len() < 2000 && mixed.remaining_bytes > 1_000_000, "{} rows", mixed.rows.len());
+}
+
+#[test]
 fn the_seal_follows_a_short_chunk() {
     // What was written while the rows were copied fits into one long chunk.
     let Chase { all, .. } = chase(16_000, 100, 256 << 10);
