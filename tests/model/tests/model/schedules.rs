@@ -18,7 +18,7 @@ fn one_move_of_a_busy_key() {
 
 #[test]
 fn on_to_a_third() {
-    holds(two_clients(Schedule::chain(&[S, T, U])), 1);
+    holds(two_clients(Schedule::chain(&[S, T, U])), 62_000);
 }
 
 #[test]
@@ -33,17 +33,17 @@ fn there_and_back_twice() {
 
 #[test]
 fn there_and_back_and_there() {
-    holds(two_clients(Schedule::chain(&[S, T, S, T])), 1);
+    holds(two_clients(Schedule::chain(&[S, T, S, T])), 71_000);
 }
 
 #[test]
 fn round_and_home() {
-    holds(quiet_clients(Schedule::chain(&[S, T, U, S])), 1);
+    holds(quiet_clients(Schedule::chain(&[S, T, U, S])), 77_000);
 }
 
 #[test]
 fn on_and_back_again() {
-    holds(quiet_clients(Schedule::chain(&[S, T, U, T])), 1);
+    holds(quiet_clients(Schedule::chain(&[S, T, U, T])), 84_000);
 }
 
 #[test]
@@ -81,17 +81,17 @@ fn taken_back() {
 
 #[test]
 fn taken_back_and_given_again() {
-    holds(two_clients(Schedule::chain(&[S, T, S, T]).cancelling()), 1);
+    holds(two_clients(Schedule::chain(&[S, T, S, T]).cancelling()), 110_000);
 }
 
 #[test]
 fn taken_back_from_the_third() {
-    holds(quiet_clients(Schedule::chain(&[S, T, U, T]).cancelling()), 1);
+    holds(quiet_clients(Schedule::chain(&[S, T, U, T]).cancelling()), 100_000);
 }
 
 #[test]
 fn taken_back_late() {
-    holds(quiet_clients(Schedule::chain(&[S, T, T, S, U]).cancelling()), 1);
+    holds(quiet_clients(Schedule::chain(&[S, T, T, S, U]).cancelling()), 210_000);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn taken_back_from_a_group_that_dies() {
 #[test]
 fn taken_back_from_the_third_that_dies() {
     let schedule = Schedule::chain(&[S, T, U, T]).cancelling().dies_in_the_base_copy(U, 3);
-    holds(quiet_clients(schedule), 1);
+    holds(quiet_clients(schedule), 137_000);
 }
 
 #[test]
@@ -120,5 +120,5 @@ fn time_passes() {
 #[test]
 fn time_passes_while_moves_are_taken_back() {
     let schedule = Schedule::chain(&[S, T, S, T]).ticking().cancelling();
-    holds(schedule.client(&[put_with_ttl(0)]).client(&[append(1).late()]), 1);
+    holds(schedule.client(&[put_with_ttl(0)]).client(&[append(1).late()]), 178_000);
 }
