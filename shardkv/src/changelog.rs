@@ -1,9 +1,9 @@
 //! The change log of a shard that is moving away: the rows that the target has yet to receive again.
 //!
-//! While a shard is `BePulling`, every write to a data or session row appends an entry (`RowKey::Change`) under the
-//! next change number. An entry names the row, not its value: the delta phase sends whatever the row holds when
-//! the target asks. An index (`RowKey::ChangeOf`) finds a row's previous entry, which the write removes. So the log
-//! has at most one entry per row, however long a move stalls.
+//! While a shard is `BePulling`, every write to a data or session row appends an entry (`RowKey::Change`)
+//! under the next change number. An entry names the row, not its value: the delta phase sends whatever the
+//! row holds when the target asks. An index (`RowKey::ChangeOf`) finds a row's previous entry, which the
+//! write removes. So the log has at most one entry per row, however long a move stalls.
 
 use bytes::Bytes;
 use flotilla_types::{EngineError, Reader};

@@ -1,6 +1,7 @@
 //! The target group's side of a move: installs chunks until the final one makes the shard serve.
 //!
-//! A chunk is installed only if it starts exactly at the shard's cursor, so each is installed once and in order.
+//! A chunk is installed only if it starts exactly at the shard's cursor, so each is installed once and in
+//! order.
 
 use std::sync::Arc;
 
@@ -113,13 +114,14 @@ fn ends_rows(chunk: &Chunk) -> bool {
     is_in_rows(chunk.cursor.as_ref()) && !is_in_rows(chunk.next.as_ref())
 }
 
-/// Whether installing a chunk looks for many rows that it replaces, or waits for the tables that came before it.
+/// Whether installing a chunk looks for many rows that it replaces, or waits for the tables that came before
+/// it.
 pub(crate) fn is_heavy(chunk: &Chunk) -> bool {
     ends_rows(chunk) || !is_in_rows(chunk.next.as_ref()) && chunk.rows.len() >= HEAVY_ROWS
 }
 
-// Pulling -> Serving. The counter, time and floor only grow, so that no version is issued twice, no expired key
-// reappears, and no forgotten retry looks new.
+// Pulling -> Serving. The counter, time and floor only grow, so that no version is issued twice, no expired
+// key reappears, and no forgotten retry looks new.
 fn start_serving(state: &mut crate::state::ShardState, last: Last) {
     if !mutants::is(Bug::CounterNotMoved) {
         state.counter = state.counter.max(last.counter);

@@ -1,7 +1,7 @@
 //! The legal changes of a shard's state and of the group's row, asserted whenever apply stores one.
 //!
-//! They are debug assertions: they run in tests and in the simulator, and a release build does not stop for them,
-//! because no command may crash a server. Apply refuses every command that would violate one.
+//! They are debug assertions: they run in tests and in the simulator, and a release build does not stop for
+//! them, because no command may crash a server. Apply refuses every command that would violate one.
 
 use flotilla_types::mutants::{self, Bug};
 
@@ -15,7 +15,8 @@ pub(crate) fn shard_violation(
     new: &ShardState,
     is_restoring: bool,
 ) -> Option<&'static str> {
-    // This injected bug installs chunks into a serving shard. The history checkers must be the ones to find it.
+    // This injected bug installs chunks into a serving shard. The history checkers must be the ones to find
+    // it.
     if mutants::is(Bug::InstallTwice) {
         return None;
     }

@@ -1,5 +1,5 @@
-//! Reconfiguration: the group adopts the controller's configurations one by one, and each shard compares its owner
-//! in consecutive configurations to start, or to roll back, a move.
+//! Reconfiguration: the group adopts the controller's configurations one by one, and each shard compares its
+//! owner in consecutive configurations to start, or to roll back, a move.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use crate::rows::RowKey;
 use crate::state::{GroupRow, Phase};
 
 impl ShardKv {
-    /// The configuration to adopt next. A new group first needs its base, the one before its Join, to know from whom
-    /// its first shards come.
+    /// The configuration to adopt next. A new group first needs its base, the one before its Join, to know
+    /// from whom its first shards come.
     pub(crate) fn next_config(&self) -> ConfigNum {
         if self.configs.is_empty() { self.config() } else { self.config().next() }
     }
 
-    /// Adopts a configuration, if it is the next: every number in order, none skipped (a group that jumps leaves its
-    /// partners waiting for moves that it never took part in).
+    /// Adopts a configuration, if it is the next: every number in order, none skipped (a group that jumps
+    /// leaves its partners waiting for moves that it never took part in).
     pub(crate) fn adopt(&mut self, rows: &mut Txn<'_>, config: ShardConfig) -> Reply {
         let (num, next) = (config.number(), self.next_config());
         if num < next {
@@ -69,8 +69,8 @@ impl ShardKv {
         self.drop_configs(rows);
     }
 
-    // Compares owner by owner until the shard has to move, or has processed all there is. A move that is taken back before the
-    // seal does not take place: the shard serves on.
+    // Compares owner by owner until the shard has to move, or has processed all there is. A move that is
+    // taken back before the seal does not take place: the shard serves on.
     fn advance_from(&mut self, rows: &mut Txn<'_>, shard: ShardId, at: ConfigNum) {
         let mut at = at;
         loop {
@@ -89,8 +89,9 @@ impl ShardKv {
         }
     }
 
-    // The configuration at which a move away from here, not sealed yet, is taken back: the new owner's time ends, and it is
-    // given back to this group. Sealed, it must be finished: the new owner may have everything, and serve.
+    // The configuration at which a move away from here, not sealed yet, is taken back: the new owner's time
+    // ends, and it is given back to this group. Sealed, it must be finished: the new owner may have
+    // everything, and serve.
     fn taken_back(&self, shard: ShardId) -> Option<ConfigNum> {
         let Some(Phase::BePulling(moving)) = &self.state(shard).phase else { return None };
         if moving.sealed {

@@ -48,7 +48,8 @@ pub enum RowKey {
         /// The shard.
         shard: ShardId,
     },
-    /// The source group has yet to delete a shard that moved here. Value: its gid, 8 bytes big endian. Written once; deleted by Acknowledge.
+    /// The source group has yet to delete a shard that moved here. Value: its gid, 8 bytes big endian.
+    /// Written once; deleted by Acknowledge.
     PendingSourceGc {
         /// The configuration of the move.
         config: ConfigNum,
@@ -60,15 +61,16 @@ pub enum RowKey {
         /// Its id.
         freeze: u64,
     },
-    /// How many pieces of a dump's file a shard has taken, while a dump is restored. Value: 8 bytes big endian. Rewritten by
-    /// each piece; deleted when the restore is published.
+    /// How many pieces of a dump's file a shard has taken, while a dump is restored. Value: 8 bytes big
+    /// endian. Rewritten by each piece; deleted when the restore is published.
     Restored {
         /// The file.
         file: u32,
         /// The shard.
         shard: ShardId,
     },
-    /// The group's own row. Value: `GroupRow` (prost). Rewritten by Adopt, Reported and each death of a shard.
+    /// The group's own row. Value: `GroupRow` (prost). Rewritten by Adopt, Reported and each death of a
+    /// shard.
     Group,
     /// A key of a client. Value: `DataRow`. Rewritten by each write of the key.
     Data {
@@ -86,7 +88,8 @@ pub enum RowKey {
         /// Its lane.
         lane: u32,
     },
-    /// Sessions by age: exactly one for each session row. Value: empty. Written and deleted with the session's bucket.
+    /// Sessions by age: exactly one for each session row. Value: empty. Written and deleted with the
+    /// session's bucket.
     SessionAge {
         /// The shard's prefix.
         prefix: ShardPrefix,
@@ -97,8 +100,8 @@ pub enum RowKey {
         /// Its lane.
         lane: u32,
     },
-    /// A row that changed while the shard is copied away, by change number. Value: `ChangeRow`. Written once, deleted
-    /// when the same row changes again: so each row has at most one, its latest.
+    /// A row that changed while the shard is copied away, by change number. Value: `ChangeRow`. Written once,
+    /// deleted when the same row changes again: so each row has at most one, its latest.
     Change {
         /// The shard's prefix.
         prefix: ShardPrefix,
@@ -114,7 +117,8 @@ pub enum RowKey {
         /// Its key, without the shard prefix.
         key: Bytes,
     },
-    /// Keys by expiry: exactly one for each data row that expires. Value: empty. Written and deleted with the row.
+    /// Keys by expiry: exactly one for each data row that expires. Value: empty. Written and deleted with the
+    /// row.
     Expiry {
         /// The shard's prefix.
         prefix: ShardPrefix,

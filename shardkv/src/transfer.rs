@@ -1,13 +1,15 @@
 //! The source group's side of a move: builds the chunks that the target requests.
 //!
-//! A move has three phases. The base copy sends the data rows and then the session rows, in key order. The delta
-//! phase sends the rows named in the change log, in rounds, until little enough remains to seal the shard.
+//! A move has three phases. The base copy sends the data rows and then the session rows, in key order. The
+//! delta phase sends the rows named in the change log, in rounds, until little enough remains to seal the
+//! shard.
 //!
-//! The source keeps no state per request, so any replica that has applied the move's configuration may build the next
-//! chunk from its own rows. A lagging replica is safe: every row that changes during the move has a change-log entry,
-//! and the copy ends only when a replica that has applied the seal finds no entry beyond the cursor. If a lagging
-//! replica sends an old value, the row's latest entry is still ahead of the cursor. A replica refuses only a cursor
-//! that is ahead of its own change log, because it would report that nothing remains and cause a premature seal.
+//! The source keeps no state per request, so any replica that has applied the move's configuration may build
+//! the next chunk from its own rows. A lagging replica is safe: every row that changes during the move has a
+//! change-log entry, and the copy ends only when a replica that has applied the seal finds no entry beyond
+//! the cursor. If a lagging replica sends an old value, the row's latest entry is still ahead of the cursor.
+//! A replica refuses only a cursor that is ahead of its own change log, because it would report that nothing
+//! remains and cause a premature seal.
 
 use bytes::Bytes;
 use flotilla_types::engine::Rows;
@@ -26,8 +28,8 @@ use crate::values::{ChangeRow, DataRow, SessionRow, sound};
 const ROW_OVERHEAD_BYTES: usize = 12;
 /// Installing a larger chunk row by row takes longer than committing one more chunk.
 const LARGE_CHUNK_BYTES: usize = 64 * 1024;
-/// The maximum size of the chunk that ends the data rows. The target sized its request for an SST, but it applies
-/// this chunk row by row, while the other shards of its group wait.
+/// The maximum size of the chunk that ends the data rows. The target sized its request for an SST, but it
+/// applies this chunk row by row, while the other shards of its group wait.
 const MIXED_CHUNK_BYTES: usize = 256 * 1024;
 /// A target that is more than this many changes behind is far from the end, even if its last round was small.
 /// Each write makes two changes: one of its key and one of its session.
@@ -35,7 +37,8 @@ const CHANGES_FAR: u64 = 2048;
 /// Up to this many changes are fetched by point reads. A scan first writes the engine's write cache back to
 /// RocksDB, which takes as long as a commit and would lengthen the cutover.
 const CHANGES_CLOSE: u64 = 1024;
-/// A target that asks for the seal while this many changes behind has stalled since it found that little remains.
+/// A target that asks for the seal while this many changes behind has stalled since it found that little
+/// remains.
 const CHANGES_STALE: u64 = 8 * CHANGES_FAR;
 
 /// `Query::Transfer`.
@@ -59,7 +62,8 @@ impl ShardKv {
             if cursor.counter > moving.changes {
                 return Ok(TransferAnswer::NotReady);
             }
-            // A seal would make writers wait for the whole backlog. The target gets an ordinary chunk instead.
+            // A seal would make writers wait for the whole backlog. The target gets an ordinary chunk
+            // instead.
             let is_stale = moving.changes - cursor.counter > CHANGES_STALE
                 && cursor.rounds < self.options.limits.delta_rounds_max;
             if ask.seal && !moving.sealed && !is_stale {
@@ -134,8 +138,8 @@ impl<'r> ChunkBuilder<'r> {
         }
         self.begin_round(&mut next);
         let remaining = self.delta(&mut next)?;
-        // `ROUNDS_SEALED` tells the target that the shard is sealed. From then on it asks for the final chunk,
-        // however much remains, and no longer redirects clients to the source.
+        // `ROUNDS_SEALED` tells the target that the shard is sealed. From then on it asks for the final
+        // chunk, however much remains, and no longer redirects clients to the source.
         if self.moving.sealed {
             next.rounds = ROUNDS_SEALED;
         }
@@ -144,8 +148,9 @@ impl<'r> ChunkBuilder<'r> {
         Ok(self.finish(cursor, next, remaining, last))
     }
 
-    // Estimates what writers will change while this chunk is installed, so that the seal follows a small chunk.
-    // The largest row is left out: otherwise one large value that is rewritten constantly would prevent the seal.
+    // Estimates what writers will change while this chunk is installed, so that the seal follows a small
+    // chunk. The largest row is left out: otherwise one large value that is rewritten constantly would
+    // prevent the seal.
     fn expected_backlog(&self) -> u64 {
         let largest = self.chunk_rows.iter().map(|row| size(&row.key, row.value.as_ref())).max();
         let bytes = self.bytes - largest.unwrap_or(0);
@@ -166,8 +171,8 @@ impl<'r> ChunkBuilder<'r> {
         Ok(if kind == RowKind::Data { self.defer_last_row() } else { None })
     }
 
-    // Only a chunk that ends among the data rows can be ingested as an SST, so a large chunk leaves the shard's
-    // last row to the next one. Returns that row's key.
+    // Only a chunk that ends among the data rows can be ingested as an SST, so a large chunk leaves the
+    // shard's last row to the next one. Returns that row's key.
     fn defer_last_row(&mut self) -> Option<Bytes> {
         let last = self.chunk_rows.last()?;
         let without = self.bytes - size(&last.key, last.value.as_ref());
@@ -180,9 +185,10 @@ impl<'r> ChunkBuilder<'r> {
 
     // Starts the next round if the cursor has passed every change that existed when the current one began.
     //
-    // A round that was not at least a quarter smaller than its predecessor counts in `rounds`: the copy is not
-    // catching up with the writers. The first round has no predecessor. A round that would fit into the cutover
-    // need not shrink, unless it is small only because chunks are, or because writers have replaced its entries.
+    // A round that was not at least a quarter smaller than its predecessor counts in `rounds`: the copy is
+    // not catching up with the writers. The first round has no predecessor. A round that would fit into the
+    // cutover need not shrink, unless it is small only because chunks are, or because writers have replaced
+    // its entries.
     fn begin_round(&self, next: &mut TransferCursor) {
         if next.counter < next.round_until {
             return;
@@ -196,8 +202,8 @@ impl<'r> ChunkBuilder<'r> {
         (next.round_bytes, next.bytes_before) = (0, sent);
     }
 
-    // Adds the current values of the rows that changed after the cursor, and moves the cursor exactly past them.
-    // Returns the number of bytes that remain.
+    // Adds the current values of the rows that changed after the cursor, and moves the cursor exactly past
+    // them. Returns the number of bytes that remain.
     fn delta(&mut self, next: &mut TransferCursor) -> Result<u64, EngineError> {
         let mut changes = self.changes(next);
         while let Some(row) = changes.next() {
@@ -271,7 +277,8 @@ impl<'r> ChunkBuilder<'r> {
         self.chunk_rows.push(Row { kind: kind.into(), key, value });
     }
 
-    // Estimates what the base copy has left after `sent` bytes. Never 0, which would mean that the copy has caught up.
+    // Estimates what the base copy has left after `sent` bytes. Never 0, which would mean that the copy has
+    // caught up.
     fn estimate(&self, sent: u64) -> u64 {
         let per_key = (ROW_OVERHEAD_BYTES + DataRow::HEADER_BYTES) as u64;
         let per_session = (ROW_OVERHEAD_BYTES + SessionRow::TYPICAL_BYTES) as u64;

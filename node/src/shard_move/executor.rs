@@ -1,5 +1,5 @@
-//! Executes the actions of a shard group's leader: fetches configurations, pulls shards, tells source groups to
-//! delete them, and reports to the controller.
+//! Executes the actions of a shard group's leader: fetches configurations, pulls shards, tells source groups
+//! to delete them, and reports to the controller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +22,13 @@ use crate::replica::reconciler::{ActionExecutor, Failure};
 
 /// How long to wait for news of the next configuration before asking for it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often one piece of work waits so; then it begins anew.
+/// How many intervals one `FetchConfig` action waits before it ends and is started again.
 const POLLS: u32 = 30;
-/// A replica of the controller on this node says by itself what it knows. It may be behind the others: so they are asked all the same,
-/// but only every so many times.
+/// A controller replica on this node updates the topology directly. It may lag, so the controller's leader is
+/// still asked, once in this many intervals.
 const POLLS_FIRST_HAND: u32 = 10;
 
-/// How long one piece of work waits for the end of a restore; then it begins anew.
+/// How long one `AwaitRestore` action waits before it fails and is started again.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The executor for one replica of one shard group.
@@ -151,8 +151,9 @@ fn step(cursor: &TransferCursor, chunk: &Chunk) -> &'static str {
 }
 
 impl Inner {
-    // Nothing is adopted, so nothing is served, before the controller has recorded that the group exists: until then a
-    // member that comes up with an empty disk may still initialise it anew, and must not be able to lose anything.
+    // Nothing is adopted, so nothing is served, before the controller has recorded that the group exists:
+    // until then a member that comes up with an empty disk may still initialise it anew, and must not be able
+    // to lose anything.
     fn is_recorded(&self) -> bool {
         let known = self.topology.now();
         let mut records = known.directory.groups.iter();
@@ -163,7 +164,8 @@ impl Inner {
         })
     }
 
-    // The topology is pushed, so waiting for it to say that the number exists costs nothing; the interval makes it a poll.
+    // The topology is pushed, so waiting for it to say that the number exists costs nothing; the interval
+    // makes it a poll.
     async fn fetch_config(&self, num: ConfigNum) -> Result<Outcome, Failure> {
         if !self.is_recorded() {
             return Err(Failure("the controller has not recorded yet that this group exists".to_owned()));
@@ -176,7 +178,8 @@ impl Inner {
                     return self.own((*known.config).clone(), &known.directory);
                 }
                 Err(_) if self.topology.is_first_hand() && turn % POLLS_FIRST_HAND != 0 => continue,
-                // Beyond it already; or nobody pushed: a push may be lost, so ask.
+                // The topology is past this configuration, or an update may have been lost: ask the
+                // controller.
                 _ => {}
             }
             let answer = self.controller.config(num).await;
@@ -188,9 +191,9 @@ impl Inner {
         Ok(Outcome::Config(None))
     }
 
-    // A group that left may join again under its gid, and lives on here until this node has heard of its end. What a
-    // configuration gives to the new life is not the old one's: both would serve it. The directory is as new as the
-    // configuration, so it knows the life that is meant.
+    // A group that left may join again under its gid, and lives on here until this node has heard of its end.
+    // What a configuration gives to the new life is not the old one's: both would serve it. The directory is
+    // as new as the configuration, so it knows the life that is meant.
     fn own(&self, config: ShardConfig, directory: &Directory) -> Result<Outcome, Failure> {
         // A group begins with the configuration before its Join, in which it has nothing.
         let own = self.replica.incarnation.get();

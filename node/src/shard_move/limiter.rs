@@ -1,10 +1,11 @@
 //! The limits on moves into this node: concurrent moves, bytes per second, and the size of a chunk.
 //!
-//! The cluster settings override the node's own limits. A change takes effect at once, also for a waiting chunk.
+//! The cluster settings override the node's own limits. A change takes effect at once, also for a waiting
+//! chunk.
 //!
-//! A move holds a slot from its first chunk until the seal. If moves took turns chunk by chunk instead, each would
-//! accumulate changes for as long as all of them take. A move loses its slot when a chunk fails, so two groups
-//! that wait for each other's shards cannot deadlock.
+//! A move holds a slot from its first chunk until the seal. If moves took turns chunk by chunk instead, each
+//! would accumulate changes for as long as all of them take. A move loses its slot when a chunk fails, so two
+//! groups that wait for each other's shards cannot deadlock.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -25,7 +26,8 @@ use crate::controller::topology::Topology;
 const BUSY_BASE_CHUNK_BYTES: usize = 2 * 1024 * 1024;
 /// The same for sessions and changes, which are applied row by row instead of being ingested as an SST.
 const BUSY_DELTA_CHUNK_BYTES: usize = 256 * 1024;
-/// The same once a round of changes has failed to shrink: small chunks would spend most of their time queueing.
+/// The same once a round of changes has failed to shrink: small chunks would spend most of their time
+/// queueing.
 const CATCH_UP_CHUNK_BYTES: usize = 1024 * 1024;
 /// How long a slot stays reserved between two chunks. After that, the move's leader has probably changed.
 const KEEP: Duration = Duration::from_secs(1);
@@ -98,7 +100,8 @@ impl MoveLimiter {
         }
     }
 
-    /// Reserves `slot` for the move's next chunk, unless the limit has been lowered below the number of slots.
+    /// Reserves `slot` for the move's next chunk, unless the limit has been lowered below the number of
+    /// slots.
     pub(super) fn keep_slot(&self, key: MoveKey, slot: Slot) {
         let wanted = self.limits().moves_max;
         let mut now = self.0.slots_now.lock();
@@ -245,7 +248,8 @@ mod tests {
         let start = Instant::now();
         let slot = limiter.acquire_slot().await.expect("nobody took it up");
         assert!(start.elapsed() <= 2 * KEEP, "{:?}", start.elapsed());
-        // A node that copies three at a time is told to copy one: two go without waiting for the end of their moves.
+        // A node that copies three at a time is told to copy one: two go without waiting for the end of their
+        // moves.
         let set = |revision, moves_max| {
             let settings = Some(ClusterSettings { moves_max, ..ClusterSettings::default() });
             topology.learn(None, Some(Directory { revision, settings, ..Directory::default() }));

@@ -1,7 +1,8 @@
 //! Requests the next chunk of a base copy while the current one is being committed.
 //!
-//! This is safe because a chunk of the base copy may be arbitrarily old: the delta phase resends every row that
-//! changed during the move (see `shardkv/src/transfer.rs`). A prefetched chunk that is not needed is dropped.
+//! This is safe because a chunk of the base copy may be arbitrarily old: the delta phase resends every row
+//! that changed during the move (see `shardkv/src/transfer.rs`). A prefetched chunk that is not needed is
+//! dropped.
 
 use std::collections::BTreeMap;
 

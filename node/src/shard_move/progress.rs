@@ -1,4 +1,5 @@
-//! Statistics of the moves into groups that this node leads: speed, retries, the last error and the cutover pause.
+//! Statistics of the moves into groups that this node leads: speed, retries, the last error and the cutover
+//! pause.
 //!
 //! They are for operators only. They are not replicated, a restart loses them, and a new leader counts from
 //! where it resumed the move.
@@ -12,11 +13,11 @@ use flotilla_types::{ConfigNum, GroupId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The most moves under way remembered; the oldest go first.
+/// The maximum number of tracked moves in progress. The oldest is evicted first.
 const REMEMBERED_MAX: usize = 1024;
 /// How many moves that ended are remembered.
 const ENDED_MAX: usize = 64;
-/// The speed shown is that of about so long.
+/// The time constant of the moving average of the speed.
 const SPEED_WINDOW: Duration = Duration::from_secs(3);
 
 const ROWS: &str = "rows";
@@ -25,7 +26,7 @@ const DELTA: &str = "delta";
 const SEALING: &str = "sealing";
 /// The shard has arrived, and its old owner could not be made to delete it so far.
 pub const DELETING: &str = "deleting";
-/// The steps of a move that is under way, in their order.
+/// The steps of a move in progress, in their order.
 pub const STEPS: [&str; 5] = [ROWS, SESSIONS, DELTA, SEALING, DELETING];
 
 /// Identifies a move.
@@ -80,7 +81,8 @@ impl Entry {
         MoveProgress { bytes_per_second, eta_ms, took_ms, ..self.progress.clone() }
     }
 
-    // An average in which what is older than the window counts for little. The first chunk only starts the clock.
+    // An average in which what is older than the window counts for little. The first chunk only starts the
+    // clock.
     fn reckon(&mut self, bytes: usize) {
         let Some(before) = self.reckoned.replace(Instant::now()) else { return };
         let took = before.elapsed().max(Duration::from_micros(100));
@@ -110,7 +112,7 @@ impl MoveTracker {
         }
     }
 
-    /// A chunk of so many bytes arrived.
+    /// Records that a chunk of `bytes` bytes has arrived.
     pub fn received(&self, key: MoveKey, chunk: &Chunk, bytes: usize) {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&key) else { return };
@@ -127,7 +129,8 @@ impl MoveTracker {
         }
     }
 
-    /// What was received is committed; after the last chunk the pause is over, and so is the move for the shard's clients.
+    /// What was received is committed; after the last chunk the pause is over, and so is the move for the
+    /// shard's clients.
     pub fn committed(&self, key: MoveKey) {
         let complete = self.entries.lock().get(&key).is_some_and(|entry| entry.complete);
         if complete {
@@ -164,7 +167,8 @@ impl MoveTracker {
         error.clone_into(&mut entry.progress.last_error);
     }
 
-    /// The shard has arrived, and an attempt to make its old owner delete it came to nothing. That is shown until [`MoveTracker::deleted`].
+    /// The shard has arrived, and an attempt to make its old owner delete it came to nothing. That is shown
+    /// until [`MoveTracker::deleted`].
     pub fn not_deleted(&self, key: MoveKey, from: GroupId, error: &str, now_ms: u64) {
         self.failed(key, error, now_ms);
         if let Some(entry) = self.entries.lock().get_mut(&key) {
@@ -187,8 +191,8 @@ impl MoveTracker {
         self.entries.lock().retain(|key, _| key.gid != gid);
     }
 
-    /// The moves into one group, those that ended first. `phase` says where a move stands by the group's state: a last chunk is applied a
-    /// moment before [`MoveTracker::committed`] hears of it.
+    /// The moves into one group, those that ended first. `phase` says where a move stands by the group's
+    /// state: a last chunk is applied a moment before [`MoveTracker::committed`] hears of it.
     pub fn of(&self, gid: GroupId, phase: impl Fn(ShardId, ConfigNum) -> ShardPhase) -> Vec<MoveProgress> {
         let entries = self.entries.lock();
         let first = MoveKey { gid, config: ConfigNum(0), shard: ShardId(0) };
@@ -244,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_move_is_followed_from_its_first_piece_into_history() {
+    async fn a_move_is_followed_from_its_first_chunk_into_history() {
         let moves = MoveTracker::default();
         moves.asking(KEY, GroupId(1), false, 42);
         for remaining in [900_000, 800_000] {
@@ -258,7 +262,7 @@ mod tests {
         moves.failed(KEY, "no answer", 0);
         let now = moves.of(GroupId(2), |_, _| ShardPhase::Pulling).remove(0);
         assert_eq!((now.step.as_str(), now.retries, now.ended), ("rows", 1, false));
-        assert_eq!((now.bytes_per_second, now.eta_ms), (0, 0), "nobody knows when it goes on");
+        assert_eq!((now.bytes_per_second, now.eta_ms), (0, 0), "a failing move has no estimate");
         moves.asking(KEY, GroupId(1), true, 0);
         tokio::time::advance(Duration::from_millis(7)).await;
         moves.received(KEY, &chunk(0, true), 100);
@@ -266,7 +270,7 @@ mod tests {
         assert_eq!(
             moves.of(GroupId(2), |_, _| ShardPhase::Gcing),
             [],
-            "somebody looks between apply and answer"
+            "status is read between apply and the reply"
         );
         moves.committed(KEY);
         let ended = moves.of(GroupId(2), |_, _| ShardPhase::Gcing).remove(0);

@@ -27,8 +27,8 @@ pub struct MoveSource {
 }
 
 impl MoveSource {
-    /// Returns the next chunk. Any replica that has applied the move's configuration can read a chunk from its
-    /// local state, but only the leader can seal the shard.
+    /// Returns the next chunk. Any replica that has applied the move's configuration can read a chunk from
+    /// its local state, but only the leader can seal the shard.
     pub async fn get_shards_data(
         &self,
         group: Option<Group<ShardKv>>,
@@ -81,7 +81,8 @@ impl MoveSource {
         }
     }
 
-    // Called only after a chunk was read, so a request that does not belong to a current move throttles nothing.
+    // Called only after a chunk was read, so a request that does not belong to a current move throttles
+    // nothing.
     fn throttle_writers(&self, gid: GroupId, request: &GetShardsDataRequest) {
         let Some(cursor) = request.cursor.as_ref().filter(|cursor| cursor.phase() == TransferPhase::Delta)
         else {

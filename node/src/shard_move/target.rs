@@ -64,7 +64,8 @@ impl MoveTarget {
         }
     }
 
-    /// Fetches the chunk at `cursor` from group `from`. With `seal`, the source first stops serving the shard.
+    /// Fetches the chunk at `cursor` from group `from`. With `seal`, the source first stops serving the
+    /// shard.
     pub(super) async fn pull(
         &self,
         shard: ShardId,
@@ -97,8 +98,8 @@ impl MoveTarget {
         Ok(Outcome::Transfer(TransferAnswer::Chunk(chunk)))
     }
 
-    // An unreachable source must not occupy slots that other moves could use. A seal request holds no slot, and
-    // writers may be waiting for it, so it is always attempted.
+    // An unreachable source must not occupy slots that other moves could use. A seal request holds no slot,
+    // and writers may be waiting for it, so it is always attempted.
     fn fail_if_unreachable(&self, from: GroupId, seal: bool) -> Result<(), Failure> {
         match !seal && self.peers.is_silent(from) {
             true => Err(Failure(format!("group {from} did not answer a moment ago"))),
@@ -106,8 +107,8 @@ impl MoveTarget {
         }
     }
 
-    // A move holds its slot until the seal. A move in the delta phase that has no slot skips the queue: waiting
-    // would grow its backlog and lengthen the cutover.
+    // A move holds its slot until the seal. A move in the delta phase that has no slot skips the queue:
+    // waiting would grow its backlog and lengthen the cutover.
     async fn acquire_slot(
         &self,
         key: MoveKey,
@@ -221,7 +222,8 @@ impl MoveTarget {
         (is_idle && is_alone || self.env.faults.fires(failpoint::HASTY_MOVE)).then_some(cursor)
     }
 
-    /// Called when a chunk has been proposed. If it is the final one, lets the shard's writes queue behind it.
+    /// Called when a chunk has been proposed. If it is the final one, lets the shard's writes queue behind
+    /// it.
     pub(super) fn begin_cutover(&self, shard: ShardId) -> Option<CutoverGuard> {
         let is_final = self.pulls.lock().get(&shard).is_some_and(|state| state.has_final_chunk);
         is_final.then(|| self.moves.cutovers.begin(self.group.id().gid, shard))

@@ -2,8 +2,8 @@
 //!
 //! In the delta phase the target copies what has changed while more changes are made. Normally each round of
 //! changes is smaller than the one before, and no writer is slowed. For each round that fails to shrink, the
-//! source group's leader halves the shard's write rate, until the remainder fits into the cutover. No write waits
-//! longer than `WAIT_MAX`, no write is refused, and writes to other shards are not delayed.
+//! source group's leader halves the shard's write rate, until the remainder fits into the cutover. No write
+//! waits longer than `WAIT_MAX`, no write is refused, and writes to other shards are not delayed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// The number of non-shrinking rounds that are not throttled. The first round has no predecessor to compare with.
+/// The number of non-shrinking rounds that are not throttled. The first round has no predecessor to compare
+/// with.
 const ROUNDS_FREE: u32 = 1;
 /// How often the write rate is halved at most.
 const HALVINGS_MAX: u32 = 5;
@@ -49,7 +50,8 @@ struct ShardThrottle {
 pub struct WriteThrottle(Arc<Mutex<BTreeMap<(GroupId, ShardId), ShardThrottle>>>);
 
 impl WriteThrottle {
-    /// Records that the target requested changes after `rounds` non-shrinking rounds, and throttles accordingly.
+    /// Records that the target requested changes after `rounds` non-shrinking rounds, and throttles
+    /// accordingly.
     ///
     /// `rate` is the shard's current number of writes per second.
     pub fn round(&self, gid: GroupId, shard: ShardId, config: ConfigNum, rounds: u32, rate: f64) {

@@ -1,5 +1,5 @@
-//! Convergence of a move under sustained writes. A copy that outruns the writers catches up without throttling
-//! them, and asks for the seal when little remains. A slower copy is detected, and still ends.
+//! Convergence of a move under sustained writes. A copy that outruns the writers catches up without
+//! throttling them, and asks for the seal when little remains. A slower copy is detected, and still ends.
 //!
 //! There is no clock here: a fixed number of writes follows each chunk.
 

@@ -1,5 +1,6 @@
-//! Golden stories: each file of `shardkv/tests/stories/` is one test. The commands are the variants of [`Command`]; a prefix such as
-//! `g1:` names the group. Regenerate with `UPDATE_GOLDENFILES=1` and read the difference.
+//! Golden stories: each file of `shardkv/tests/stories/` is one test. The commands are the variants of
+//! [`Command`]; a prefix such as `g1:` names the group. Regenerate with `UPDATE_GOLDENFILES=1` and read the
+//! difference.
 
 mod commands;
 mod show;
