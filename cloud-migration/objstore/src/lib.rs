@@ -56,8 +56,3 @@ pub use verify::{Quiet, Verified, VerifyEvents};
 #[doc(hidden)]
 pub use xml::fuzz as fuzz_xml;
 pub use xml::{ListedObject, ListedPart, ListedUpload};
-#[doc(hidden)]
-pub use {
-    Chunk as Piece, FailureClass as Class, ObjstoreError as BackupError, RequestOptions as Patience,
-    with_cpu_permit as in_turn,
-};

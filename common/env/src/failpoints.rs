@@ -130,9 +130,6 @@ pub mod probe {
     }
 }
 
-#[doc(hidden)]
-pub use {Failpoints as Faults, failpoint as site, probe as mark};
-
 /// How the seeded faults are drawn.
 const ACTIVE_IN: u64 = 4;
 const FIRES_IN: u64 = 20;

@@ -59,9 +59,6 @@ pub enum ConnectionClass {
     Client,
 }
 
-#[doc(hidden)]
-pub use ConnectionClass as Lane;
-
 /// An address that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {

@@ -7,7 +7,7 @@ use flotilla_cloud_migration::file::{Dumped, File};
 use flotilla_cloud_migration::record::Record;
 use flotilla_dump::{Codec, DumpWriter, FORMAT, FileHeader, Position, ShardFacts};
 use flotilla_env::RateLimiter;
-use flotilla_objstore::in_turn;
+use flotilla_objstore::with_cpu_permit;
 use flotilla_raft_store::{ExportCheckpoint, File as DiskFile, OpenMode};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::export::Exported;
@@ -67,7 +67,7 @@ impl DumpFileWriter {
                 return Err(DumpError::Stopped);
             }
             let most = pace.chunk_bytes(STEP_BYTES) as u64;
-            let step = blocking(move || in_turn(|| self.step(most))).await;
+            let step = blocking(move || with_cpu_permit(|| self.step(most))).await;
             match step.map_err(|error| DumpError::failed(gid, &error))? {
                 Step::End(file, dumped, bytes) => {
                     // Out of turn: another file is packed while the disk is waited for.

@@ -13,7 +13,7 @@ use flotilla_cloud_migration::file::{Dumped, File};
 use flotilla_cloud_migration::limits::FILES_MAX;
 use flotilla_cloud_migration::record::{Freeze, Record};
 use flotilla_dump::{RowKind, RowRef};
-use flotilla_objstore::in_turn;
+use flotilla_objstore::with_cpu_permit;
 use flotilla_raft_store::{ExportCheckpoint, Group, Role};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::RowKind as KvRowKind;
@@ -178,7 +178,7 @@ impl Dumper {
                 return Err(DumpError::Stopped);
             }
             let pin = pin.clone();
-            let cut = blocking(move || in_turn(|| cut(&pin, exported, file_bytes, most))).await;
+            let cut = blocking(move || with_cpu_permit(|| cut(&pin, exported, file_bytes, most))).await;
             files.extend(cut.map_err(|error| DumpError::failed(gid, &error))?);
         }
         Ok(files)

@@ -14,7 +14,7 @@ use flotilla_dump::Digest;
 use flotilla_env::Environment;
 use flotilla_env::failpoints::{Failpoints, failpoint, probe};
 use flotilla_objstore::{
-    BackupError, Class, Limits, Resume, Started, Target, UploadEvents, UploadJob, Uploader,
+    FailureClass, Limits, ObjstoreError, Resume, Started, Target, UploadEvents, UploadJob, Uploader,
 };
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -37,7 +37,7 @@ const TINY_PARTS_MAX: u64 = 20;
 pub enum UploadError {
     /// The store, or the way to it.
     #[error(transparent)]
-    Store(#[from] BackupError),
+    Store(#[from] ObjstoreError),
     /// The record.
     #[error(transparent)]
     Record(#[from] JobRpcError),
@@ -67,7 +67,7 @@ impl FileUploader {
         staging: &StagingArea,
         metrics: &Metrics,
         record: &Record,
-    ) -> Result<Self, BackupError> {
+    ) -> Result<Self, ObjstoreError> {
         let target: Target = target::open(env, record)?;
         let options = record.options.clone().unwrap_or_default().filled();
         let limits = Limits {
@@ -219,7 +219,7 @@ impl UploadEvents for UploadCheckpoint {
         self.metrics.sent(bytes);
     }
 
-    fn retried(&self, _: Class) {
+    fn retried(&self, _: FailureClass) {
         self.metrics.retried();
     }
 

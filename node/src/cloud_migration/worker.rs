@@ -12,7 +12,7 @@ use flotilla_cloud_migration::{
     Command, Failure, File, FreezeUntil, Record, Stage, State, Undo, limits, work,
 };
 use flotilla_env::Environment;
-use flotilla_objstore::BackupError;
+use flotilla_objstore::ObjstoreError;
 use flotilla_proto::migration_v1::Verdict;
 use flotilla_raft_store::Store;
 use flotilla_types::{GroupId, NodeId};
@@ -154,7 +154,7 @@ impl Worker {
         }
     }
 
-    fn uploader(&self, record: &Record) -> Result<FileUploader, BackupError> {
+    fn uploader(&self, record: &Record) -> Result<FileUploader, ObjstoreError> {
         let mut held = self.uploader.lock();
         if let Some((_, uploader)) = held.as_ref().filter(|(id, _)| *id == record.id) {
             return Ok(uploader.clone());
@@ -202,7 +202,7 @@ impl TargetHealth {
     }
 
     /// A store that may come back is waited for, though not for long by writers; one that says no is believed.
-    fn failed(&mut self, record: &Record, error: &BackupError) -> WorkerError {
+    fn failed(&mut self, record: &Record, error: &ObjstoreError) -> WorkerError {
         self.failures += 1;
         let failing = self.failing_since.get_or_insert_with(Instant::now).elapsed();
         if !error.is_retryable() {
@@ -423,7 +423,7 @@ impl Assignment {
             Err(UploadError::Record(error)) => return Err(error.into()),
             Err(error @ UploadError::NotDumped(_)) => return Err(WorkerError::Passing(error.to_string())),
             Err(UploadError::Store(error)) => {
-                if matches!(error, BackupError::LocalDamaged { .. }) {
+                if matches!(error, ObjstoreError::LocalDamaged { .. }) {
                     warn!(migration = id, file = file.index, %error, "a local file is made again");
                     let _ = staging.remove(id, file.index);
                 }
@@ -458,7 +458,7 @@ mod tests {
 
     #[test]
     fn a_store_is_given_up_when_nothing_arrives_any_more() {
-        let busy = BackupError::Busy { doing: String::new(), said: String::new() };
+        let busy = ObjstoreError::Busy { doing: String::new(), said: String::new() };
         let sent =
             |parts_done| File { upload: Some(Upload { parts_done, ..Upload::default() }), ..File::default() };
         let mut store = TargetHealth::default();
@@ -480,7 +480,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn writers_wait_for_a_store_no_longer_than_for_a_group() {
-        let busy = BackupError::Busy { doing: String::new(), said: String::new() };
+        let busy = ObjstoreError::Busy { doing: String::new(), said: String::new() };
         let frozen = Record { freeze: Some(Freeze::default()), ..Record::default() };
         let mut store = TargetHealth::default();
         for seconds in [29, 1] {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use flotilla_dump::{DumpReader, Manifest};
-use flotilla_objstore::{BackupError, Piece};
+use flotilla_objstore::{Chunk, ObjstoreError};
 use flotilla_proto::kv_v1::{Code, Get, op};
 use flotilla_shardctrler::api::command::{Command, Kind, Move};
 use flotilla_types::{GroupId, ShardId};
@@ -18,14 +18,14 @@ const KEYS: usize = 300;
 
 /// A file of a dump in memory; breaks off after so many pieces.
 struct InMemory {
-    pieces: VecDeque<Piece>,
+    pieces: VecDeque<Chunk>,
     breaks_after: usize,
 }
 
 impl Pieces for InMemory {
-    async fn next(&mut self) -> Result<Option<Piece>, BackupError> {
+    async fn next(&mut self) -> Result<Option<Chunk>, ObjstoreError> {
         match self.breaks_after.checked_sub(1) {
-            None => Err(BackupError::Cancelled),
+            None => Err(ObjstoreError::Cancelled),
             Some(left) => {
                 self.breaks_after = left;
                 Ok(self.pieces.pop_front())
@@ -36,11 +36,11 @@ impl Pieces for InMemory {
 
 fn pieces(dump: &Dump, key: &str, breaks_after: usize) -> InMemory {
     let mut reader = DumpReader::new(&dump[key].0[..], key).expect("a dump file");
-    let mut pieces = VecDeque::from([Piece::Header(Box::new(reader.header().clone()))]);
+    let mut pieces = VecDeque::from([Chunk::Header(Box::new(reader.header().clone()))]);
     while let Some(block) = reader.next_block().expect("whole") {
-        pieces.push_back(Piece::Rows(block));
+        pieces.push_back(Chunk::Rows(block));
     }
-    pieces.push_back(Piece::End(reader.summary().cloned().expect("at the end")));
+    pieces.push_back(Chunk::End(reader.summary().cloned().expect("at the end")));
     InMemory { pieces, breaks_after }
 }
 
@@ -99,7 +99,7 @@ async fn three_groups_come_back_as_five_with_other_shards() {
     // The first attempt breaks off in the middle of a file, before it is known to be whole.
     let file = &manifest.files[0];
     let broken = restore.importer().take(0, file, || pieces(&dump, &file.key, 2)).await;
-    assert!(matches!(broken, Err(RestoreError::Dump(BackupError::Cancelled))), "{broken:?}");
+    assert!(matches!(broken, Err(RestoreError::Dump(ObjstoreError::Cancelled))), "{broken:?}");
     let early = restore.verify().await;
     assert!(matches!(early, Err(RestoreError::Differs { .. })), "not all is there: {early:?}");
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_checker::history::Fault;
 use flotilla_client::Client;
-use flotilla_env::failpoints::mark;
+use flotilla_env::failpoints::probe;
 use flotilla_node::Node;
 use flotilla_shardkv::api::{Answer, Query, ShardPhase, ShardStatus};
 use flotilla_types::{GroupId, ShardId};
@@ -27,14 +27,14 @@ const ROLES: [&str; 5] =
     ["source-leader", "source-follower", "target-leader", "target-follower", "controller-leader"];
 /// The steps of a move, by their marks.
 const STEPS: [(&str, &str); 8] = [
-    ("adopt", mark::MOVE_ADOPTED),
-    ("first-chunk", mark::MOVE_FIRST_CHUNK),
-    ("mid-copy", mark::MOVE_MID_COPY),
-    ("delta", mark::MOVE_DELTA),
-    ("seal", mark::MOVE_SEALED),
-    ("install", mark::MOVE_INSTALLED),
-    ("delete", mark::MOVE_DELETED),
-    ("acknowledge", mark::MOVE_ACKNOWLEDGED),
+    ("adopt", probe::MOVE_ADOPTED),
+    ("first-chunk", probe::MOVE_FIRST_CHUNK),
+    ("mid-copy", probe::MOVE_MID_COPY),
+    ("delta", probe::MOVE_DELTA),
+    ("seal", probe::MOVE_SEALED),
+    ("install", probe::MOVE_INSTALLED),
+    ("delete", probe::MOVE_DELETED),
+    ("acknowledge", probe::MOVE_ACKNOWLEDGED),
 ];
 /// What happens to it.
 const ACTS: [&str; 2] = ["kill", "pause"];
@@ -192,7 +192,7 @@ pub async fn trouble(world: &Arc<World>, client: &Client, cell: Cell) -> Result<
     let course = course.lock();
     course.judge()?;
     arrived.map_err(|_| format!("the move does not arrive: {:?} after {ARRIVAL:?}", course.latest()))?;
-    if cell.mark != mark::MOVE_ADOPTED && course.struck <= Some(Progress::Bytes(0)) {
+    if cell.mark != probe::MOVE_ADOPTED && course.struck <= Some(Progress::Bytes(0)) {
         return Err(format!("nothing was recorded at the step {}: this cell proves nothing", cell.step));
     }
     Ok(())

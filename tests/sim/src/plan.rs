@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use flotilla_env::Random as _;
-use flotilla_env::failpoints::site;
+use flotilla_env::failpoints::failpoint;
 use flotilla_node::Settings;
 use flotilla_shardkv::KvLimits;
 use flotilla_workload as workload;
@@ -233,8 +233,8 @@ impl Overrides {
 
 /// Reads the name of a fault site.
 fn site_parser() -> impl TypedValueParser<Value = &'static str> {
-    let named = |name: String| site::ALL.iter().copied().find(|site| *site == name);
-    let names = PossibleValuesParser::new(site::ALL.iter().copied());
+    let named = |name: String| failpoint::ALL.iter().copied().find(|site| *site == name);
+    let names = PossibleValuesParser::new(failpoint::ALL.iter().copied());
     names.try_map(move |name| named(name).ok_or("no such site"))
 }
 

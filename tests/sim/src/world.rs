@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use flotilla_checker::history::{Event, Fault, Line, View, Violation};
 use flotilla_checker::invariants::Invariants;
 use flotilla_client::ClientOptions;
-use flotilla_env::failpoints::{Faults, site};
+use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_env::{Environment, Spawner};
 use flotilla_node::error_chain;
 use flotilla_node::{Node, NodeError, NodeOptions};
@@ -55,7 +55,7 @@ pub struct World {
     /// The record's clock.
     pub stopwatch: Stopwatch,
     /// Fault sites and marks, shared by all nodes.
-    pub faults: Faults,
+    pub faults: Failpoints,
     machines: BTreeMap<MachineId, Machine>,
     looks: AtomicU64,
     counts: Mutex<BTreeMap<String, u64>>,
@@ -69,11 +69,11 @@ impl World {
         let rng = Rng::new(plan.seed).fork("world", 0);
         let net = SimNet::new(rng.fork("net", 0), trace.clone());
         let faults = match plan.classes.contains(&Class::Sites) {
-            true => Faults::seeded(plan.seed),
-            false => Faults::counting(),
+            true => Failpoints::seeded(plan.seed),
+            false => Failpoints::counting(),
         };
         if plan.small_parts {
-            faults.favour(site::TINY_PARTS);
+            faults.favour(failpoint::TINY_PARTS);
         }
         plan.favoured.iter().for_each(|site| faults.favour(site));
         let machine = |id| {
@@ -133,7 +133,7 @@ impl World {
             random: Arc::new(self.rng.fork("client session", number).fork("at", again)),
             network: Arc::new(Port::new(self.net.clone(), CLIENTS + number, CancellationToken::new())),
             spawner: Spawner::default(),
-            faults: Faults::none(),
+            faults: Failpoints::none(),
         }
     }
 

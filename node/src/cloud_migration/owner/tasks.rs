@@ -11,7 +11,7 @@ use flotilla_cloud_migration::{Command, Compensation, Failure, Freeze, Group, Re
 use flotilla_dump::{Manifest, Plan};
 use flotilla_env::Environment;
 use flotilla_env::failpoints::failpoint;
-use flotilla_objstore::BackupError;
+use flotilla_objstore::ObjstoreError;
 use flotilla_proto::migration_v1::{ChangeResponse, Verdict};
 use flotilla_types::{ConfigNum, GroupId};
 use futures::future::BoxFuture;
@@ -133,7 +133,7 @@ impl Owner {
             let target = target::open(&self.env, record)?;
             if target.has_manifest().await? {
                 let url = record.target.clone().unwrap_or_default().url;
-                return Err(BackupError::Exists { key: format!("{url}/MANIFEST.json") });
+                return Err(ObjstoreError::Exists { key: format!("{url}/MANIFEST.json") });
             }
             if record.external_id.is_empty() { target.register().await } else { Ok(None) }
         };
@@ -154,7 +154,7 @@ impl Owner {
     }
 
     /// A target that does not answer is given time; one that says no is believed.
-    fn at_target(&self, record: &Record, error: &BackupError, waited: Duration) -> Outcome {
+    fn at_target(&self, record: &Record, error: &ObjstoreError, waited: Duration) -> Outcome {
         let phase = record.state();
         if !error.is_retryable() {
             return Outcome::Fail(target::failure(error, phase));
@@ -284,7 +284,7 @@ impl Owner {
         };
         match put.await {
             Ok(()) => self.advance(State::Done).await,
-            Err(error @ (BackupError::NotFound { .. } | BackupError::Replaced { .. })) => {
+            Err(error @ (ObjstoreError::NotFound { .. } | ObjstoreError::Replaced { .. })) => {
                 let message = format!(
                     "what was uploaded is not there any more ({error}): see who else removes or writes objects there, then retry"
                 );
@@ -327,7 +327,7 @@ impl Owner {
         Ok(())
     }
 
-    async fn tidy_store(&self, record: &Record) -> Result<(), BackupError> {
+    async fn tidy_store(&self, record: &Record) -> Result<(), ObjstoreError> {
         let target = target::open(&self.env, record)?;
         let aborted = target.abort_uploads(&record.folder()).await?;
         self.metrics.aborted(aborted);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_dump::Manifest;
-use flotilla_objstore::{Location, Patience};
+use flotilla_objstore::{Location, RequestOptions};
 use flotilla_proto::restore_v1::{Progress, RunRequest};
 use flotilla_types::GroupId;
 use futures::future::BoxFuture;
@@ -63,7 +63,7 @@ async fn run(
     reporter: &ProgressReporter,
 ) -> Result<Progress, RestoreError> {
     reporter.phase("check").await;
-    let target = target::at(&restorer.env, &location(&request), Patience::default())?;
+    let target = target::at(&restorer.env, &location(&request), RequestOptions::default())?;
     let manifest = target.manifest().await?;
     reporter.begin(&manifest);
     target.look(&manifest).await?;

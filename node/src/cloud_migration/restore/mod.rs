@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use flotilla_dump::DumpError;
 use flotilla_env::{Backoff, Environment};
-use flotilla_objstore::{BackupError, Incoming, Piece};
+use flotilla_objstore::{Chunk, Incoming, ObjstoreError};
 
 use crate::cloud_migration::job_client::{JobClient, JobRpcError};
 use crate::cloud_migration::jobs::Jobs;
@@ -69,7 +69,7 @@ pub struct Restorer {
 pub enum RestoreError {
     /// The dump cannot be read, or is not what its manifest says.
     #[error(transparent)]
-    Dump(#[from] BackupError),
+    Dump(#[from] ObjstoreError),
     /// A group or the controller says no: the cluster is not empty, or not as the restore found it.
     #[error("{0}")]
     Refused(String),
@@ -117,7 +117,7 @@ impl RestoreError {
     /// Whether the same restore can never come to its end here: then it is given up at once.
     pub fn is_hopeless(&self) -> bool {
         match self {
-            Self::Dump(BackupError::Dump(DumpError::Newer { .. })) => true,
+            Self::Dump(ObjstoreError::Dump(DumpError::Newer { .. })) => true,
             Self::Dump(error) => error.is_verdict(),
             Self::Refused(_) | Self::Differs { .. } => true,
             Self::Group(_) | Self::LeftOpen(_) => false,
@@ -139,11 +139,11 @@ impl From<JobRpcError> for RestoreError {
 /// Where the pieces of a file come from.
 pub trait Pieces: Send {
     /// The next one; none after the last.
-    fn next(&mut self) -> impl Future<Output = Result<Option<Piece>, BackupError>> + Send;
+    fn next(&mut self) -> impl Future<Output = Result<Option<Chunk>, ObjstoreError>> + Send;
 }
 
 impl Pieces for Incoming {
-    async fn next(&mut self) -> Result<Option<Piece>, BackupError> {
+    async fn next(&mut self) -> Result<Option<Chunk>, ObjstoreError> {
         Self::next(self).await
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_dump::{Block, ManifestFile, RowKind, ShardFacts};
-use flotilla_objstore::Piece;
+use flotilla_objstore::Chunk;
 use flotilla_proto::kv_v1::Row;
 use flotilla_shardkv::api::RowKind as KvRowKind;
 use flotilla_shardkv::api::restore::RestoreRows;
@@ -86,10 +86,10 @@ impl<'r> Repartitioner<'r> {
     pub async fn take(mut self, mut pieces: impl Pieces) -> Result<(), RestoreError> {
         while let Some(piece) = pieces.next().await? {
             match piece {
-                Piece::Header(header) => self.facts = header.facts,
-                Piece::Rows(block) => self.rows(block).await?,
+                Chunk::Header(header) => self.facts = header.facts,
+                Chunk::Rows(block) => self.rows(block).await?,
                 // Only now it is known that the file is whole.
-                Piece::End(_) => self.send_all(true).await?,
+                Chunk::End(_) => self.send_all(true).await?,
             }
         }
         Ok(())

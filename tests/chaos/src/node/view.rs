@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_checker::history::JobView;
 use flotilla_env::Environment;
-use flotilla_env::net::Lane;
+use flotilla_env::net::ConnectionClass;
 use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{GetDigestRequest, GetStatusRequest, GetStatusResponse, ReplicaStatus};
 use flotilla_proto::migration_v1::ListRequest;
@@ -20,7 +20,7 @@ const DIGEST_MAX: Duration = Duration::from_secs(20);
 
 /// Asks a node how it is.
 pub(crate) async fn ask(env: &Environment, address: &str) -> Result<GetStatusResponse, String> {
-    let service = env.network.connect(address, Lane::Client).map_err(|error| error.to_string())?;
+    let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
     match timeout(ANSWER_MAX, node.get_status(GetStatusRequest { gid: None })).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
@@ -31,7 +31,7 @@ pub(crate) async fn ask(env: &Environment, address: &str) -> Result<GetStatusRes
 
 /// Asks a node for the cloud migrations that its own replica of the controller remembers; none where there is no such replica.
 pub(crate) async fn jobs(env: &Environment, address: &str) -> Result<Vec<JobView>, String> {
-    let service = env.network.connect(address, Lane::Client).map_err(|error| error.to_string())?;
+    let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = MigrationServiceClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
     match timeout(ANSWER_MAX, node.list(ListRequest { stale: true, ..ListRequest::default() })).await {
         Ok(Ok(answer)) => Ok(answer.into_inner().records.iter().map(views::job).collect()),
@@ -42,7 +42,7 @@ pub(crate) async fn jobs(env: &Environment, address: &str) -> Result<Vec<JobView
 
 /// Asks a node for the digest of its replica of a group: the applied index and the digest.
 pub(crate) async fn digest(env: &Environment, address: &str, gid: u64) -> Result<(u64, u64), String> {
-    let service = env.network.connect(address, Lane::Client).map_err(|error| error.to_string())?;
+    let service = env.network.connect(address, ConnectionClass::Client).map_err(|error| error.to_string())?;
     let mut node = ShardKvServiceClient::new(service);
     match timeout(DIGEST_MAX, node.get_digest(GetDigestRequest { gid })).await {
         Ok(Ok(answer)) => {

@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow};
 use flotilla_checker::history::Text;
 use flotilla_checker::invariants::cut::Dump;
 use flotilla_dump::RowKind;
-use flotilla_objstore::{Location, Patience, Piece, Target};
+use flotilla_objstore::{Chunk, Location, RequestOptions, Target};
 
 /// So many are judged at most: all of them are in memory then.
 const JUDGED_MAX: usize = 12;
@@ -34,7 +34,7 @@ pub(super) async fn read(asked: &Asked, credentials: &Path) -> Result<Dump> {
         credentials_file: Some(credentials.to_owned()),
         external_id: None,
     };
-    let target = Target::open(&location, Patience::default())?;
+    let target = Target::open(&location, RequestOptions::default())?;
     let manifest = target.manifest().await?;
     let (migration, shards, done_ns) =
         (manifest.migration, manifest.shards, asked.done_ns.unwrap_or(u64::MAX));
@@ -48,13 +48,13 @@ pub(super) async fn read(asked: &Asked, credentials: &Path) -> Result<Dump> {
     Ok(dump)
 }
 
-fn add(dump: &mut Dump, piece: Piece) -> Result<(), String> {
+fn add(dump: &mut Dump, piece: Chunk) -> Result<(), String> {
     match piece {
-        Piece::Header(header) => dump.add_counter(header.shard, header.facts.counter),
-        Piece::Rows(block) => {
+        Chunk::Header(header) => dump.add_counter(header.shard, header.facts.counter),
+        Chunk::Rows(block) => {
             let mut rows = block.rows.into_iter().filter(|row| row.kind == RowKind::Data);
             rows.try_for_each(|row| dump.add_row(Text(row.key), row.version, Text(row.value)))
         }
-        Piece::End(_) => Ok(()),
+        Chunk::End(_) => Ok(()),
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use flotilla_env::Environment;
-use flotilla_env::failpoints::{Faults, mark};
-use flotilla_env::net::{CallError, GrpcService, Lane, Listener, Network, NetworkError};
+use flotilla_env::failpoints::{Failpoints, probe};
+use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Listener, Network, NetworkError};
 use flotilla_node::{Node, NodeOptions, Settings};
 use flotilla_raft_store::Writer;
 use flotilla_types::{ClusterId, GroupId, NodeId};
@@ -38,7 +38,7 @@ impl Listener for Deaf {
 
 #[async_trait]
 impl Network for Nobody {
-    fn connect(&self, _: &str, _: Lane) -> Result<GrpcService, NetworkError> {
+    fn connect(&self, _: &str, _: ConnectionClass) -> Result<GrpcService, NetworkError> {
         let refuse = |_| async { Err(CallError("nobody is there".into())) };
         Ok(BoxCloneSyncService::new(tower::service_fn(refuse)))
     }
@@ -69,7 +69,7 @@ fn environment(seed: u64) -> Environment {
     Environment {
         random: Arc::new(Rng::new(seed)),
         network: Arc::new(Nobody),
-        faults: Faults::counting(),
+        faults: Failpoints::counting(),
         ..Environment::real()
     }
 }
@@ -115,7 +115,7 @@ async fn crash_once(seed: u64) {
     tokio::time::sleep(Duration::from_secs(20)).await;
     let (applied, digest) = node.digest(GroupId::CONTROLLER).expect("a controller");
     assert!(applied > 0 && digest != 0 && node.digest(GroupId(7)).is_none());
-    assert!(faults.probes().contains_key(mark::ELECTION_WON), "{:?}", faults.probes());
+    assert!(faults.probes().contains_key(probe::ELECTION_WON), "{:?}", faults.probes());
     node.stop().await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(tasks(), 0, "seed {seed}: tasks of a stopped node live on");
@@ -146,7 +146,7 @@ fn a_replica_whose_rows_could_not_be_written_for_a_while_comes_back() {
         let (failing, once) = (disk.clone(), std::sync::Once::new());
         // As soon as it leads: its first snapshot fails. The log is sound all the while.
         env.faults.on_probe(move |name| {
-            if name == mark::ELECTION_WON {
+            if name == probe::ELECTION_WON {
                 once.call_once(|| {
                     let only = Some(Target::Data);
                     failing.set_faults(DiskFaults {
