@@ -1,4 +1,5 @@
-//! How fast it is, on this machine, in one process: `cargo test --release -- --ignored --nocapture rate`.
+//! Measures the throughput of one group in one process:
+//! `cargo test --release -p flotilla-raft-store -- --ignored --nocapture rate`.
 
 use std::time::{Duration, Instant};
 
