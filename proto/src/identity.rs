@@ -1,5 +1,7 @@
 //! Which cluster a request is meant for, and which protocol it speaks: every request between processes carries both in its metadata.
 
+use std::cmp::Ordering;
+
 use flotilla_types::ClusterId;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
@@ -7,21 +9,27 @@ use tonic::metadata::MetadataValue;
 /// The metadata key; the value is the cluster's id as 32 hex digits.
 pub const CLUSTER_METADATA: &str = "flotilla-cluster-id";
 
-/// The metadata key of the protocol's number; absent: 1.
+/// The metadata key of the protocol version. A request without it, such as one from grpcurl, is taken to be current.
 pub const PROTOCOL_METADATA: &str = "flotilla-protocol";
 
-/// The newest protocol that this software speaks. It grows only when an older node would misunderstand a newer one; fields that an
-/// older one may skip need no new number.
-pub const PROTOCOL: u32 = 1;
+/// The protocol version of this build. It grows only when two builds would misread each other's messages; a new field
+/// that an older build may skip needs no new version.
+pub const PROTOCOL: u32 = 2;
 
-/// Says why a request of this protocol must not be served here.
+/// Checks the protocol version of a request.
+///
+/// # Errors
+/// Returns a message for the sender if the version is not [`PROTOCOL`].
 pub fn refuse_protocol(found: u32) -> Result<(), String> {
-    if found <= PROTOCOL {
-        return Ok(());
+    match found.cmp(&PROTOCOL) {
+        Ordering::Equal => Ok(()),
+        Ordering::Greater => Err(format!(
+            "protocol {found} is newer than this node's, {PROTOCOL}: restart this node with the newer software first"
+        )),
+        Ordering::Less => Err(format!(
+            "protocol {found} is older than this node's, {PROTOCOL}: upgrade the client or node that sent the request"
+        )),
     }
-    Err(format!(
-        "protocol {found} is newer than this node's, {PROTOCOL}: restart this node with the newer software first"
-    ))
 }
 
 /// A request for this cluster; none: for whichever cluster answers.
@@ -40,8 +48,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newer_protocol_is_refused_with_the_next_step() {
-        assert_eq!(refuse_protocol(0), Ok(()));
+    fn another_protocol_is_refused_with_the_next_step() {
+        assert!(refuse_protocol(PROTOCOL - 1).is_err_and(|why| why.contains("upgrade the client")));
         assert_eq!(refuse_protocol(PROTOCOL), Ok(()));
         let why = refuse_protocol(PROTOCOL + 1).expect_err("newer");
         assert!(why.contains("newer software"), "{why}");
