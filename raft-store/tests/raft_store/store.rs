@@ -307,7 +307,7 @@ async fn requests_of_other_clusters_and_for_other_members_are_refused() {
         incarnation: 1,
         from_member: 9,
         to_member: 1,
-        ..Default::default()
+        protocol: flotilla_proto::identity::PROTOCOL,
     };
     let vote = |route: pb::Route, member| pb::VoteRequest {
         route: Some(route),
@@ -321,7 +321,7 @@ async fn requests_of_other_clusters_and_for_other_members_are_refused() {
         pb::Route { gid: 2, ..route },
         pb::Route { incarnation: 2, ..route },
         pb::Route { to_member: 2, ..route },
-        pb::Route { protocol: 2, ..route },
+        pb::Route { protocol: route.protocol + 1, ..route },
     ];
     for wrong in wrong {
         let refused = client.vote(vote(wrong, 9)).await.expect_err("another address");

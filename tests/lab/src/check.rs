@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use flotilla_checker::history::Violation;
-use flotilla_checker::historyed::{self, Judged};
+use flotilla_checker::recorded::{self, Judged};
 use flotilla_checker::{Verdict, read};
 use flotilla_cli::{Common, exit, output};
 use serde_json::{Value, json};

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use flotilla_env::Random as _;
 use flotilla_raft_store::Disk;
 
 use crate::disk::{DiskCounts, DiskFaults, SimDisk, Target};

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_checker::history::Fault;
-use flotilla_env::Random as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

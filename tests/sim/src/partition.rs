@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use flotilla_checker::history::View;
-use flotilla_env::Random as _;
 
 use crate::net::{CLIENTS, MachineId};
 use crate::observe::{hosts, leader};

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use flotilla_env::Random as _;
 use flotilla_env::failpoints::failpoint;
 use flotilla_node::Settings;
 use flotilla_shardkv::KvLimits;

@@ -170,7 +170,6 @@ impl Access {
 
     /// Whether something happens that has one chance in `odds`.
     pub fn chance(&self, odds: u64) -> bool {
-        use flotilla_env::Random;
         self.state.lock().rng.below(odds) == 0
     }
 

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flotilla_env::Random;
-
 use super::image::Entry;
 use flotilla_env::Rng;
 

@@ -2,8 +2,6 @@
 
 use std::path::Path;
 
-use flotilla_env::Random;
-
 use super::image::{Image, Inode};
 use flotilla_env::Rng;
 

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::Random as _;
 use flotilla_env::process::Process;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

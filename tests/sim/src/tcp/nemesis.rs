@@ -199,7 +199,7 @@ impl Nemesis<'_> {
         };
         let ((kind, nodes), detail) = (fault.of(), format!("{fault:?}"));
         let (at_ns, until_ns, kind) = (nanos(since), Some(nanos(now)), kind.to_owned());
-        self.stage.fault(record::Fault { at_ns, until_ns, kind, nodes, detail, evidence });
+        self.stage.fault(history::Fault { at_ns, until_ns, kind, nodes, detail, evidence });
         match fault {
             Fault::Partition(one, other) => sim.repair(one, other),
             Fault::OneWay(one, other) => sim.repair_oneway(one, other),

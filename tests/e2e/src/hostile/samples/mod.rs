@@ -93,7 +93,7 @@ fn raft_requests() -> Vec<Valid> {
         incarnation: 1,
         from_member: 3,
         to_member: 4,
-        protocol: 1,
+        protocol: flotilla_proto::identity::PROTOCOL,
     });
     let vote = Some(raft::Vote { term: 9, member: 3, committed: true });
     let last = Some(raft::LogId { term: 9, index: u64::MAX });
