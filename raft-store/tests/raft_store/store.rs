@@ -302,6 +302,7 @@ async fn requests_of_other_clusters_and_for_other_members_are_refused() {
     let channel = channel.connect().await.expect("connect");
     let mut client = pb::raft_service_client::RaftServiceClient::new(channel);
     let route = pb::Route {
+        cluster_high: 0,
         cluster_low: 42,
         gid: 1,
         incarnation: 1,

@@ -10,7 +10,7 @@ use flotilla_checker::invariants::cut::Dump;
 use flotilla_cloud_migration::options::{FreezeUntil, Options, Target};
 use flotilla_cloud_migration::{Record, State};
 use flotilla_dump::{DumpReader, MANIFEST_NAME, Manifest, ManifestFile, RowKind};
-use flotilla_env::Environment as _;
+use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::identity::stamp;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;

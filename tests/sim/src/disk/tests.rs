@@ -37,6 +37,8 @@ impl Wire for Word {
     }
 }
 
+impl flotilla_types::Hints<Word, ()> for Words {}
+
 impl StateMachine for Words {
     type Options = ();
     type Command = Word;
