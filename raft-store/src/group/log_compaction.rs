@@ -20,7 +20,7 @@ use super::options::GroupLimits;
 use super::retention::{self, Behind, Retention, Sizes};
 use super::status::Progress;
 use crate::blocking::blocking;
-use crate::log::replica::{Bounds, ReplicaLog, next};
+use crate::log::replica::{Bounds, ReplicaLog};
 use crate::raft_types::Raft;
 use crate::state::erased::ErasedReplica;
 use crate::transport::peer_client::PeerClients;
@@ -123,10 +123,7 @@ impl LogCompactor {
         let sooner = |limit: u64| limit - limit / u64::from(PHASES) * u64::from(ahead);
         let applied = applied.map_or(0, |index| index + 1);
         let entries = applied.saturating_sub(self.snapshot_next());
-        // The data was ahead of a log that failed, and that log begins anew behind the last snapshot: no member could go on from there.
-        let gap = next(&self.log.bounds().purged) > self.snapshot_next();
-        (entries > 0 && gap && !mutants::is(Bug::PurgeBeforeSnapshot))
-            || entries >= sooner(self.limits.snapshot_entries).max(1)
+        entries >= sooner(self.limits.snapshot_entries).max(1)
             || (entries > 0 && self.log.appended_bytes() >= sooner(self.limits.snapshot_log_bytes))
             || (entries >= EARLY_ENTRIES && self.links.faults.fires(failpoint::EARLY_SNAPSHOT))
     }

@@ -254,10 +254,15 @@ async fn open_storage<M: StateMachine>(
             format!("its log starts after entry {}, its data ends before", next(&purged).saturating_sub(1));
         return Err(StoreError::corrupt(name(), detail));
     }
-    if let Some(applied) = applied.max(snapshot).filter(|id| Some(*id) > log.bounds().last) {
-        // The data was ahead of a log that failed. What was applied is committed; a tail of an older term in its place is not.
+    if let Some(newest) = applied.max(snapshot).filter(|id| Some(*id) > log.bounds().last) {
+        // The data is ahead of a log that failed, so the log restarts after the data. A snapshot must cover
+        // what is purged: otherwise this replica could not bring another member up to date.
+        if applied > snapshot {
+            blocking(|| replica.build_snapshot()).map_err(|error| StoreError::stored(name(), error))?;
+        }
+        // What was applied is committed. Entries of an older term in its place are not.
         log.truncate_after(None);
-        log.purge(applied);
+        log.purge(newest);
     }
     Ok((Arc::new(log), Arc::new(replica)))
 }
