@@ -1,6 +1,6 @@
 # `make up` and `make test` work on a bare Debian machine that has Rust, make and a C++ compiler.
 #
-# `up`, `lab` and `bench` use the release profile. Tests, lints and `sim` use the dev profile, which has debug
+# `up`, `lab` and `soak` use the release profile. Tests, lints, `sim` and `mutants` use the dev profile, which has debug
 # assertions on. RocksDB is shared by both (scripts/rocksdb.sh). Once any target has run, plain cargo commands use it too.
 #
 # CARGO_TARGET_DIR is honoured. CARGO_FLAGS (for example --locked) go to every cargo command. FLAGS go to the program
@@ -43,8 +43,8 @@ down: ## stop that cluster gracefully; its data stays
 build: bootstrap ## build the flotilla binary
 	@cargo build --release -p flotilla-cli $(CARGO_FLAGS)
 
-lab: build bootstrap-lab ## build flotilla-lab (bench, chaos, history check, report) beside it
-	@cargo build --release -p flotilla-lab $(CARGO_FLAGS)
+lab: bootstrap-lab ## build flotilla and flotilla-lab (bench, chaos, history check, report)
+	@cargo build --release -p flotilla-cli -p flotilla-lab $(CARGO_FLAGS)
 
 test-fast: bootstrap-lab ## the state machines, the storage layer and a few simulator seeds
 	@$(TEST) --test shardkv --test shardctrler --test raft_store
@@ -88,8 +88,9 @@ sim: bootstrap-lab ## simulate clusters with debug assertions on: for a minute, 
 	@cargo build --workspace --test sim $(CARGO_FLAGS)
 	@$(TARGET)/debug/flotilla-sim $(or $(FLAGS),--minutes 1)
 
-mutants: bootstrap ## inject each known bug and count the seeds until the simulator finds it (long)
-	@cargo run --release -p flotilla-sim --features mutants $(CARGO_FLAGS) -- --mutants $(FLAGS)
+mutants: bootstrap-lab ## inject each known bug and count the seeds until the simulator finds it (long)
+	@cargo build --workspace --test sim --features flotilla-sim/mutants $(CARGO_FLAGS)
+	@$(TARGET)/debug/flotilla-sim --mutants $(FLAGS)
 
 soak: bootstrap ## mutants, seeds over TCP and on RocksDB, faults at each step of a move, then SOAK_MINUTES (480) of seeds
 	@scripts/soak-build.sh $(TARGET) $(CARGO_FLAGS)
