@@ -245,6 +245,11 @@ provide_rocksdb() {
     fi
     for_cargo ROCKSDB_LIB_DIR "$dir"
     if [ -e "$dir/librocksdb.so" ]; then rpath=$dir; else for_cargo ROCKSDB_STATIC 1; fi
+    if [ -n "${RUSTFLAGS+set}" ] && [[ $RUSTFLAGS != *"$rpath"* ]]; then
+        say "RUSTFLAGS is set, so cargo ignores the configured flags and binaries would not find librocksdb.so."
+        say "Unset it, or add: --cfg tokio_unstable -C link-arg=-Wl,-rpath,$rpath"
+        exit 1
+    fi
 }
 
 check_disk() {

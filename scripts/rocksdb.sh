@@ -3,19 +3,19 @@
 # it on stdout, and where it came from on stderr. scripts/bootstrap.sh passes the directory on to cargo.
 #
 # FLOTILLA_ROCKSDB chooses the origin:
-#   auto    conda if micromamba, mamba or conda is on the PATH and can install it, otherwise source (the default)
+#   auto    conda if it is cached, or if micromamba, mamba or conda can install it; otherwise source (the default)
 #   conda   conda-forge's shared library. It is ready in seconds, but computes CRC32C without SSE4.2, and binaries
 #           find it through an rpath, so they do not run on other machines
 #   source  the sources bundled with librocksdb-sys, compiled into a static library; for packages and benchmarks
 #
-# Both are kept under FLOTILLA_CACHE_DIR (default: ~/.cache/flotilla).
+# Both are kept under FLOTILLA_CACHE (default: ~/.cache/flotilla).
 
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 # The library must be the version that the bindings were generated for: librocksdb-sys 0.19.0+11.8.1 wraps 11.8.1.
 VERSION=$(sed -n '/^name = "librocksdb-sys"$/ { n; s/.*+\(.*\)"/\1/p; }' Cargo.lock)
-CACHE=$(realpath -m "${FLOTILLA_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/flotilla}")
+CACHE=$(realpath -m "${FLOTILLA_CACHE:-$HOME/.cache/flotilla}")
 readonly VERSION CACHE
 readonly CONDA="$CACHE/rocksdb-$VERSION-conda" SOURCE="$CACHE/rocksdb-$VERSION-source"
 readonly SOURCE_FILES=343 PROGRESS_SECONDS=30
@@ -80,7 +80,7 @@ lock() {
 
 case "${FLOTILLA_ROCKSDB:-auto}" in
     auto)
-        if conda_tool >/dev/null; then
+        if [ -e "$CONDA/.complete" ] || conda_tool >/dev/null; then
             lock conda
             install_from_conda && use_conda && exit
             say "conda-forge's $VERSION could not be installed; falling back to the sources"

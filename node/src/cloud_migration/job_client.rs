@@ -92,6 +92,9 @@ impl JobClient {
             .await?;
         match answer.verdict() {
             Verdict::Accepted => Ok(answer),
+            Verdict::Unspecified => {
+                Err(JobRpcError::Unreachable("its reply has an unknown verdict".to_owned()))
+            }
             verdict => Err(JobRpcError::Refused { verdict, message: answer.message }),
         }
     }

@@ -1,6 +1,7 @@
 //! The target group's side of a move: pulls the shard chunk by chunk, then tells the source to delete it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use flotilla_env::Environment;
 use flotilla_env::failpoints::failpoint;
@@ -14,7 +15,7 @@ use flotilla_shardkv::{Outcome, ShardKv};
 use flotilla_types::mutants::{self, Bug};
 use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::cutover::CutoverGuard;
 use super::duty_cycle::DutyCycle;
@@ -24,6 +25,11 @@ use super::{MoveKey, ShardMoves};
 use crate::controller::topology::Topology;
 use crate::replica::peers::Peers;
 use crate::replica::reconciler::Failure;
+
+/// The chunk size until a chunk has arrived quickly. On a slow link, larger chunks would hit the peer timeout.
+const SLOW_LINK_CHUNK_BYTES: usize = 1024 * 1024;
+/// A link is fast if it delivers that many bytes within this time.
+const FAST_LINK_TIME: Duration = Duration::from_millis(250);
 
 /// Pulls shards into one replica while it leads its group.
 pub struct MoveTarget {
@@ -42,6 +48,20 @@ struct PullState {
     duty_cycle: DutyCycle,
     /// Whether the chunk that arrived last is the move's final one.
     has_final_chunk: bool,
+    /// Whether the last fetch succeeded over a fast link.
+    link_is_fast: bool,
+}
+
+impl PullState {
+    /// Limits the size of the next chunk to what the link has shown that it can deliver in time.
+    fn limit_chunk(&mut self, bytes: usize) -> usize {
+        if std::mem::take(&mut self.link_is_fast) { bytes } else { bytes.min(SLOW_LINK_CHUNK_BYTES) }
+    }
+
+    fn observe_fetch(&mut self, bytes: usize, took: Duration) {
+        let chunks = bytes.max(SLOW_LINK_CHUNK_BYTES) as f64 / SLOW_LINK_CHUNK_BYTES as f64;
+        self.link_is_fast = took <= FAST_LINK_TIME.mul_f64(chunks);
+    }
 }
 
 impl MoveTarget {
@@ -142,7 +162,8 @@ impl MoveTarget {
         if !pause.is_zero() {
             sleep(pause).await;
         }
-        let chunk_bytes = self.moves.limiter.chunk_bytes(&cursor, is_idle) as u64;
+        let chunk_bytes = self.moves.limiter.chunk_bytes(&cursor, is_idle);
+        let chunk_bytes = self.with_state(key.shard, |state| state.limit_chunk(chunk_bytes)) as u64;
         GetShardsDataRequest {
             gid: from.get(),
             shard: key.shard.get(),
@@ -163,12 +184,16 @@ impl MoveTarget {
         request: GetShardsDataRequest,
     ) -> Result<Option<Chunk>, Failure> {
         self.moves.progress.asking(key, from, request.seal, self.env.clock.now_ms());
+        let began = Instant::now();
         let response = match self.prefetcher.take(&request).await {
             Some(response) => response?,
             None => self.send(from, request.clone()).await?,
         };
-        self.with_state(key.shard, |state| state.duty_cycle.observe_source(response.applied));
         let bytes = response.chunk.len();
+        self.with_state(key.shard, |state| {
+            state.duty_cycle.observe_source(response.applied);
+            state.observe_fetch(bytes, began.elapsed());
+        });
         let Some(chunk) = decode_chunk(from, response)? else { return Ok(None) };
         self.moves.progress.received(key, &chunk, bytes);
         // After the seal the shard's writers are waiting, so the rate limit no longer applies.
@@ -322,5 +347,16 @@ mod tests {
         assert_eq!(decode(Code::Ok.into(), crc32c), Ok(Some(chunk)));
         assert!(decode(999, crc32c).is_err());
         assert!(decode(Code::Ok.into(), !crc32c).is_err());
+    }
+
+    #[test]
+    fn chunks_are_large_only_after_a_fast_fetch() {
+        let (mut state, large) = (PullState::default(), 4 * SLOW_LINK_CHUNK_BYTES);
+        assert_eq!(state.limit_chunk(large), SLOW_LINK_CHUNK_BYTES, "the first request");
+        state.observe_fetch(SLOW_LINK_CHUNK_BYTES, Duration::from_millis(600));
+        assert_eq!(state.limit_chunk(large), SLOW_LINK_CHUNK_BYTES, "after a slow fetch");
+        state.observe_fetch(large, Duration::from_millis(600));
+        assert_eq!(state.limit_chunk(large), large, "after a fast fetch");
+        assert_eq!(state.limit_chunk(large), SLOW_LINK_CHUNK_BYTES, "after a fetch that failed");
     }
 }

@@ -21,7 +21,7 @@ const GAP_COUNTED_NS: u64 = 1_000_000_000;
 /// So long after a machine has lost its power, calls may hang on connections to its old life (`SimNet::fence`).
 const DEAD_NS: u64 = 8_000_000_000;
 
-/// The longest pause of a client between two rounds of asking (`client/src/backoff.rs`).
+/// An upper bound on the client's backoff (`BACKOFF` in `client/src/lib.rs`).
 const CLIENT_PAUSE_MS_MAX: u64 = 500;
 
 /// What a cluster at rest may have. Found by counting: seeds of all kinds have about half of it.

@@ -1,6 +1,6 @@
 //! Batches: what was asked together was done in one moment.
 //!
-//! A batch is atomic within its shard (`wiki/Architecture.md`, "what is absent"; `shardkv/src/api/op.rs`). In a history it is one
+//! A batch is atomic within its shard (`wiki/Architecture.md`, "what is absent"; `shardkv/api/src/op.rs`). In a history it is one
 //! operation for each of its keys, all with one client and one stamp of call. By their versions
 //!
 //! * nobody else changed the shard between two changes of a batch;

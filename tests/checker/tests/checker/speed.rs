@@ -41,7 +41,7 @@ fn a_run_of_twenty_thousand_operations_is_judged_at_once() {
     assert!(judged_in(20_000) < Duration::from_secs(20));
 }
 
-/// On two cores. Needs a release build; `cargo test --release -p flotilla-checker --test speed -- --ignored --nocapture`.
+/// On two cores. Needs a release build; `cargo test --release -p flotilla-checker speed -- --ignored --nocapture`.
 #[test]
 #[ignore = "its history takes a while to make, and only a release build is fast enough"]
 fn a_million_operations_are_judged_in_ten_seconds() {

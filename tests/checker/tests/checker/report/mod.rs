@@ -135,7 +135,7 @@ fn strange_records_make_pages_too() {
     assert!(report::page(&[Line::Violation(lonely)]).contains("Broken: I4"));
 }
 
-/// Writes pages to look at: `FLOTILLA_REPORT_DIR=/some/dir cargo test -p flotilla-checker --test report -- --ignored`.
+/// Writes pages to look at: `FLOTILLA_REPORT_DIR=/some/dir cargo test --workspace --test checker report -- --ignored`.
 #[test]
 #[ignore = "for people who want to see the pages"]
 fn pages_to_look_at() {

@@ -115,7 +115,7 @@ async fn a_move_that_is_stuck_is_named_first_and_not_waited_for_for_ever() {
     assert_eq!(json!([over["error"]["code"], over["paused"]]), json!(["drain_timeout", false]), "{over}");
 }
 
-/// Scenario 10: connections to the store break while everything is carried over them. (Other faults: `backup/tests/upload.rs`.)
+/// Scenario 10: connections to the store break while everything is carried over them. (Other faults: `cloud-migration/objstore/tests/objstore/upload.rs`.)
 async fn through_a_bad_network(fixture: &Fixture) {
     let link_faults = LinkFaults { delay_max: Duration::from_millis(5), cut_per_mille: 80 };
     let proxy = Proxy::start(fixture.store.address(), link_faults).await;
