@@ -93,7 +93,7 @@ impl Run {
     fn call(&mut self, client: u64) {
         let number = self.calls;
         self.calls += 1;
-        if self.rng.permille(self.shape.moved_per_mille) {
+        if self.rng.below(1000) < self.shape.moved_per_mille {
             let shard = self.rng.index(self.shape.shards as usize);
             self.store.move_shard(shard);
         }
@@ -119,9 +119,9 @@ impl Run {
     }
 
     fn fate(&mut self) -> Fate {
-        if self.rng.permille(self.shape.unknown_per_mille) {
+        if self.rng.below(1000) < self.shape.unknown_per_mille {
             Fate::Unknown
-        } else if self.rng.permille(self.shape.failed_per_mille) {
+        } else if self.rng.below(1000) < self.shape.failed_per_mille {
             Fate::Failed
         } else {
             Fate::Answered
