@@ -83,8 +83,8 @@ pub enum Command {
     Report(LabArgs),
 }
 
-/// The arguments of a command that belongs to `flotilla-lab`. Anything is accepted, including `--help`, so
-/// that the user is always told where the command is.
+/// This command is in `flotilla-lab`, which `make lab` builds
+// Any arguments are accepted, including `--help`, so that the user is always told where the command is.
 #[derive(clap::Args, Debug)]
 #[command(disable_help_flag = true)]
 pub struct LabArgs {

@@ -30,7 +30,7 @@ pub struct SettingFlags {
     #[arg(long, env = "FLOTILLA_ELECTION_MAX_MS", value_name = "MS")]
     election_max_ms: Option<u64>,
     /// Longest time for which a leader with at least 8 concurrent writes holds back a small log entry, so
-    /// that more writes share it; 0 turns that off [default: 3]
+    /// that more writes share it; from 0 (off) to 100 [default: 3]
     #[arg(long, env = "FLOTILLA_LINGER_MS", value_name = "MS")]
     linger_ms: Option<u64>,
     /// Take a snapshot, and drop the log before it, after at most so many entries
