@@ -1,6 +1,6 @@
 //! A cluster of three nodes in this process, over loopback, with real disks.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -38,8 +38,7 @@ pub struct Cluster {
 }
 
 fn free_addresses(count: usize) -> Vec<SocketAddr> {
-    let held: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect();
-    held.iter().map(|listener| listener.local_addr().expect("bound")).collect()
+    (0..count).map(|_| SocketAddr::from(([127, 0, 0, 1], flotilla_test_support::ports::free()))).collect()
 }
 
 async fn start_nodes(dirs: &[TempDir], shards: u32) -> Vec<Node> {

@@ -50,7 +50,8 @@ impl Node {
         let (n, env) =
             (store.node.get(), Environment { faults: Failpoints::counting(), ..Environment::real() });
         let store = Store::open(store, &env).expect("store");
-        let address = address.unwrap_or_else(|| "127.0.0.1:0".to_owned());
+        let address =
+            address.unwrap_or_else(|| format!("127.0.0.1:{}", flotilla_test_support::ports::free()));
         let listener = env.network.listen(address.parse().expect("address")).await.expect("listen");
         let address = listener.address().to_string();
         let server = RaftServer::new(CLUSTER);
