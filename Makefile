@@ -48,7 +48,7 @@ lab: bootstrap-lab ## build flotilla and flotilla-lab (bench, chaos, history che
 
 test-fast: bootstrap-lab ## the state machines, the storage layer and a few simulator seeds
 	@$(TEST) --test shardkv --test shardctrler --test raft_store
-	@FLOTILLA_SIM_SECONDS=10 $(TEST) --test sim -- --exact fresh_seeds
+	@FLOTILLA_SIM_SECONDS=10 $(TEST) --test sim -- --exact random_seeds_pass
 
 test: bootstrap-tests ## the whole test suite
 	@$(TEST) --no-fail-fast -- --test-threads $(TEST_THREADS)

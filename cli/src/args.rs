@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::{Parser, Subcommand};
 
-use crate::Common;
+use crate::GlobalArgs;
 use crate::check::CheckArgs;
 use crate::ctl::CtlArgs;
 use crate::data::{CasArgs, GetArgs, KeyArgs, PutArgs, ScanArgs, WriteArgs};
@@ -16,7 +16,7 @@ use crate::migration::store::StoreArgs;
 use crate::node::NodeArgs;
 use crate::up::UpArgs;
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
 Exit codes:
   0  done; for `status`: healthy; for `check`: everything holds
   1  no: the key is not there, the compare failed, the cluster refused, something went wrong
@@ -30,11 +30,11 @@ Benchmarks, chaos runs, history checks and reports are in a second program, flot
 
 /// A distributed key-value store: starts clusters, reads and writes, administers.
 #[derive(Parser, Debug)]
-#[command(name = "flotilla", version, after_help = AFTER, max_term_width = 110)]
+#[command(name = "flotilla", version, after_help = AFTER_HELP, max_term_width = 110)]
 pub struct Args {
     /// Shared by all commands.
     #[command(flatten)]
-    pub common: Common,
+    pub common: GlobalArgs,
     /// What to do.
     #[command(subcommand)]
     pub command: Command,

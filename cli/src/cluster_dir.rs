@@ -19,19 +19,19 @@ use serde::{Deserialize, Serialize};
 use crate::exit;
 
 /// The format of `cluster.toml` that this version writes and reads.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 /// The controller runs on the first three nodes, or five of a larger cluster.
-const CONTROLLERS: u32 = 3;
-const CONTROLLERS_LARGE: u32 = 5;
+const CONTROLLER_REPLICAS: u32 = 3;
+const CONTROLLER_REPLICAS_LARGE: u32 = 5;
 
 /// How far the creation of the cluster got. It may be interrupted at any point, and goes on with the next `up`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Stage {
+pub enum CreationStage {
     /// Nodes with an empty directory may create the controller.
     New,
     /// The controller has led: from here on an empty directory is a lost disk, not a new node.
-    Born,
+    Bootstrapped,
     /// The first groups have joined and served: which groups there are is the operator's business from now on.
     Complete,
 }
@@ -39,7 +39,7 @@ pub enum Stage {
 /// What the cluster is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Record {
+pub struct ClusterRecord {
     /// The format of this file.
     pub format: u32,
     /// The cluster's id.
@@ -53,18 +53,22 @@ pub struct Record {
     /// Node `i` serves gRPC on this plus `i`.
     pub base_port: u16,
     /// How far the creation got.
-    pub stage: Stage,
+    pub stage: CreationStage,
 }
 
-impl Record {
+impl ClusterRecord {
     /// A cluster that does not exist yet.
     pub fn new(cluster: ClusterId, nodes: u32, groups: u32, shards: u32, base_port: u16) -> Self {
-        Self { format: FORMAT, cluster, nodes, groups, shards, base_port, stage: Stage::New }
+        Self { format: FORMAT_VERSION, cluster, nodes, groups, shards, base_port, stage: CreationStage::New }
     }
 
     /// How many nodes, from the first on, run the controller.
     pub fn controllers(&self) -> u32 {
-        if self.nodes >= CONTROLLERS_LARGE { CONTROLLERS_LARGE } else { self.nodes.min(CONTROLLERS) }
+        if self.nodes >= CONTROLLER_REPLICAS_LARGE {
+            CONTROLLER_REPLICAS_LARGE
+        } else {
+            self.nodes.min(CONTROLLER_REPLICAS)
+        }
     }
 }
 
@@ -73,12 +77,12 @@ impl Record {
 pub struct ClusterDir {
     path: PathBuf,
     /// What the cluster is.
-    pub record: Record,
+    pub record: ClusterRecord,
 }
 
 /// Nobody else works on the directory while this lives.
 #[derive(Debug)]
-pub struct Lock(#[allow(dead_code, reason = "closing the file unlocks it")] File);
+pub struct DirLock(#[allow(dead_code, reason = "closing the file unlocks it")] File);
 
 impl ClusterDir {
     /// Opens a directory; none if there is no cluster in it.
@@ -94,23 +98,23 @@ impl ClusterDir {
     }
 
     /// Makes a directory for a new cluster. One that holds anything else already is refused.
-    pub fn create(path: &Path, record: Record) -> Result<Self> {
+    pub fn create(path: &Path, record: ClusterRecord) -> Result<Self> {
         fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
         let path = path.canonicalize().with_context(|| format!("cannot resolve {}", path.display()))?;
-        refuse_strangers(&path)?;
+        ensure_empty(&path)?;
         let dir = Self { path, record };
         dir.save()?;
         Ok(dir)
     }
 
     /// Takes the directory for this process alone.
-    pub fn lock(path: &Path) -> Result<Lock> {
+    pub fn lock(path: &Path) -> Result<DirLock> {
         fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
         let file = path.join("lock");
         let lock = File::create(&file).with_context(|| format!("cannot create {}", file.display()))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Lock(lock)),
-            Err(TryLockError::WouldBlock) => Err(exit::no(format!(
+            Ok(()) => Ok(DirLock(lock)),
+            Err(TryLockError::WouldBlock) => Err(exit::failure(format!(
                 "another flotilla up or down is at work in {}: wait until it is done",
                 path.display()
             ))),
@@ -121,7 +125,7 @@ impl ClusterDir {
     }
 
     /// Records that the creation got this far.
-    pub fn reach(&mut self, stage: Stage) -> Result<()> {
+    pub fn advance_stage(&mut self, stage: CreationStage) -> Result<()> {
         if self.record.stage < stage {
             self.record.stage = stage;
             self.save()?;
@@ -135,7 +139,7 @@ impl ClusterDir {
     }
 
     /// The directory of a node, from 1.
-    pub fn node(&self, node: u32) -> PathBuf {
+    pub fn node_dir(&self, node: u32) -> PathBuf {
         self.path.join(format!("node-{node}"))
     }
 
@@ -148,12 +152,12 @@ impl ClusterDir {
         let file = self.path.join("cluster.toml");
         let text = toml::to_string(&self.record).context("cannot write the cluster's record")?;
         let text = format!("# Made by flotilla up. The cluster of these nodes; do not edit.\n{text}");
-        write_whole(&file, text.as_bytes()).with_context(|| format!("cannot write {}", file.display()))
+        write_atomically(&file, text.as_bytes()).with_context(|| format!("cannot write {}", file.display()))
     }
 }
 
 /// Fails if a directory that is to be a cluster's holds anything yet. One that is not there is fine.
-pub fn refuse_strangers(path: &Path) -> Result<()> {
+pub fn ensure_empty(path: &Path) -> Result<()> {
     let entries = match fs::read_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries.with_context(|| format!("cannot read {}", path.display()))?,
@@ -162,7 +166,7 @@ pub fn refuse_strangers(path: &Path) -> Result<()> {
         let name = entry.with_context(|| format!("cannot read {}", path.display()))?.file_name();
         // An interrupted creation leaves these.
         if name != "lock" && name != "cluster.toml.tmp" {
-            return Err(exit::no(format!(
+            return Err(exit::failure(format!(
                 "{} is not empty (it holds {}) and has no cluster.toml: choose another --dir, or empty this one",
                 path.display(),
                 name.display()
@@ -172,30 +176,30 @@ pub fn refuse_strangers(path: &Path) -> Result<()> {
     Ok(())
 }
 
-fn parse(text: &str) -> Result<Record> {
-    let table: toml::Table = text.parse().map_err(|error: toml::de::Error| damaged(&error))?;
+fn parse(text: &str) -> Result<ClusterRecord> {
+    let table: toml::Table = text.parse().map_err(|error: toml::de::Error| corrupt_file_error(&error))?;
     let format = table.get("format").and_then(toml::Value::as_integer);
-    if let Some(format) = format.filter(|format| *format > i64::from(FORMAT)) {
-        return Err(exit::no(format!(
-            "a newer flotilla wrote this directory (format {format}, this one knows {FORMAT}): use that version"
+    if let Some(format) = format.filter(|format| *format > i64::from(FORMAT_VERSION)) {
+        return Err(exit::failure(format!(
+            "a newer flotilla wrote this directory (format {format}, this one knows {FORMAT_VERSION}): use that version"
         )));
     }
-    table.try_into().map_err(|error| damaged(&error))
+    table.try_into().map_err(|error| corrupt_file_error(&error))
 }
 
-fn damaged(error: &toml::de::Error) -> anyhow::Error {
-    exit::no(format!("not what flotilla up wrote: {}", error.to_string().trim()))
+fn corrupt_file_error(error: &toml::de::Error) -> anyhow::Error {
+    exit::failure(format!("not what flotilla up wrote: {}", error.to_string().trim()))
 }
 
 /// Writes a file so that it is all there or as it was, also after a power cut.
-pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut aside = path.as_os_str().to_owned();
-    aside.push(".tmp");
-    let aside = PathBuf::from(aside);
-    let mut file = File::create(&aside)?;
+pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".tmp");
+    let temp_path = PathBuf::from(temp_path);
+    let mut file = File::create(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&aside, path)?;
+    fs::rename(&temp_path, path)?;
     let parent = path.parent().unwrap_or(Path::new("."));
     File::open(parent)?.sync_all()
 }
@@ -205,8 +209,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_comes_back_and_other_texts_are_refused() {
-        let record = Record::new(ClusterId(7), 3, 2, 64, 7100);
+    fn record_round_trips_and_invalid_files_are_rejected() {
+        let record = ClusterRecord::new(ClusterId(7), 3, 2, 64, 7100);
         let text = toml::to_string(&record).unwrap();
         assert_eq!(parse(&text).unwrap(), record);
         let newer = parse(&text.replace("format = 1", "format = 2\nmore = true")).unwrap_err().to_string();
@@ -216,8 +220,8 @@ mod tests {
     }
 
     #[test]
-    fn an_odd_number_of_nodes_runs_the_controller_where_possible() {
-        let controllers = |nodes| Record::new(ClusterId(1), nodes, 1, 1, 1).controllers();
+    fn controller_replica_count_is_odd_where_possible() {
+        let controllers = |nodes| ClusterRecord::new(ClusterId(1), nodes, 1, 1, 1).controllers();
         assert_eq!([1, 2, 3, 4, 5, 9].map(controllers), [1, 2, 3, 3, 5, 5]);
     }
 }

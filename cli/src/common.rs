@@ -7,7 +7,7 @@ use crate::endpoints::{self, DEFAULT_ENDPOINTS, Endpoints};
 
 /// Flags that every command takes.
 #[derive(clap::Args, Clone, Debug)]
-pub struct Common {
+pub struct GlobalArgs {
     /// gRPC addresses of nodes of the cluster, separated by commas; a bare port has the host before it. Any one that
     /// answers will do
     #[arg(long, global = true, env = "FLOTILLA_ENDPOINTS", default_value = DEFAULT_ENDPOINTS, value_parser = endpoints::parse)]

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use bytes::Bytes;
-use flotilla_client::{Cas, Expected, ScanOptions, ScanRange, Versioned, Written};
+use flotilla_client::{CasResult, Expected, ScanOptions, ScanRange, VersionedValue, WriteResult};
 use serde_json::{Map, Value, json};
 
-use crate::Common;
-use crate::output::{self, put_bytes, shown};
+use crate::GlobalArgs;
+use crate::output::{self, abbreviate, put_bytes};
 use crate::{connect, duration, escape, exit, value};
 
 /// A key.
@@ -49,7 +49,7 @@ pub struct PutArgs {
     #[arg(long, conflicts_with = "ttl")]
     if_absent: bool,
     /// Let the key expire after so long: 30, 500ms, 10m, 30d
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_lifetime)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
     ttl: Option<Duration>,
 }
 
@@ -81,17 +81,17 @@ pub struct ScanArgs {
 }
 
 /// `flotilla get`.
-pub async fn get(common: &Common, args: GetArgs) -> Result<()> {
+pub async fn get(common: &GlobalArgs, args: GetArgs) -> Result<()> {
     let key = value::bytes(args.key.key);
-    let client = connect::once(common).await?;
+    let client = connect::for_one_operation(common).await?;
     let found =
         if args.stale { client.get_stale(key.clone()).await? } else { client.get(key.clone()).await? };
     match found {
-        Some(found) if common.json => output::json(&versioned(&key, Some(&found))),
+        Some(found) if common.json => output::json(&versioned_json(&key, Some(&found))),
         Some(found) => output::raw(&[&found.value, b"\n"]),
         None => {
             if common.json {
-                output::json(&versioned(&key, None))?;
+                output::json(&versioned_json(&key, None))?;
             }
             Err(no_such_key(&key))
         }
@@ -99,37 +99,37 @@ pub async fn get(common: &Common, args: GetArgs) -> Result<()> {
 }
 
 /// `flotilla put`.
-pub async fn put(common: &Common, args: PutArgs) -> Result<()> {
+pub async fn put(common: &GlobalArgs, args: PutArgs) -> Result<()> {
     let WriteArgs { key, value } = args.write;
     let (key, value) = (value::bytes(key.key), value::read(value)?);
-    let client = connect::once(common).await?;
+    let client = connect::for_one_operation(common).await?;
     if args.if_absent {
         let outcome = client.compare_and_set(key.clone(), Expected::Absent, Some(value)).await?;
-        return compared(common, &key, outcome, "it is there already");
+        return report_cas(common, &key, outcome, "it is there already");
     }
     let written = match args.ttl {
         Some(ttl) => client.put_with_ttl(key.clone(), value, ttl).await?,
         None => client.put(key.clone(), value).await?,
     };
-    done(common, &key, &written)
+    print_written(common, &key, &written)
 }
 
 /// `flotilla append`.
-pub async fn append(common: &Common, args: WriteArgs) -> Result<()> {
+pub async fn append(common: &GlobalArgs, args: WriteArgs) -> Result<()> {
     let (key, suffix) = (value::bytes(args.key.key), value::read(args.value)?);
-    let client = connect::once(common).await?;
-    done(common, &key, &client.append(key.clone(), suffix).await?)
+    let client = connect::for_one_operation(common).await?;
+    print_written(common, &key, &client.append(key.clone(), suffix).await?)
 }
 
 /// `flotilla delete`.
-pub async fn delete(common: &Common, args: KeyArgs) -> Result<()> {
+pub async fn delete(common: &GlobalArgs, args: KeyArgs) -> Result<()> {
     let key = value::bytes(args.key);
-    let client = connect::once(common).await?;
+    let client = connect::for_one_operation(common).await?;
     match client.delete(key.clone()).await? {
-        Some(written) => done(common, &key, &written),
+        Some(written) => print_written(common, &key, &written),
         None => {
             if common.json {
-                output::json(&versioned(&key, None))?;
+                output::json(&versioned_json(&key, None))?;
             }
             Err(no_such_key(&key))
         }
@@ -137,38 +137,38 @@ pub async fn delete(common: &Common, args: KeyArgs) -> Result<()> {
 }
 
 /// `flotilla cas`.
-pub async fn cas(common: &Common, args: CasArgs) -> Result<()> {
+pub async fn cas(common: &GlobalArgs, args: CasArgs) -> Result<()> {
     if args.old == "-" && args.new == "-" {
-        return Err(exit::misuse("standard input can be OLD or NEW, not both"));
+        return Err(exit::usage_error("standard input can be OLD or NEW, not both"));
     }
     let key = value::bytes(args.key.key);
     let (old, new) = (value::read(args.old)?, value::read(args.new)?);
-    let client = connect::once(common).await?;
+    let client = connect::for_one_operation(common).await?;
     let outcome = client.compare_and_set(key.clone(), Expected::Value(old), Some(new)).await?;
-    compared(common, &key, outcome, "the value is not OLD, or there is none")
+    report_cas(common, &key, outcome, "the value is not OLD, or there is none")
 }
 
 /// `flotilla scan`.
-pub async fn scan(common: &Common, args: ScanArgs) -> Result<()> {
+pub async fn scan(common: &GlobalArgs, args: ScanArgs) -> Result<()> {
     let range = match args.prefix {
         Some(prefix) if !prefix.is_empty() => ScanRange::Prefix(value::bytes(prefix)),
         _ => ScanRange::All,
     };
     let limit = args.limit.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX));
     let options = ScanOptions { keys_only: args.keys_only, limit, ..ScanOptions::default() };
-    let mut scan = connect::many(common, 1).await?.scan(range, options);
+    let mut scan = connect::for_many_operations(common, 1).await?.scan(range, options);
     let mut rows = Vec::new();
     while let Some(page) = scan.next_page().await? {
         if common.json {
-            rows.extend(page.iter().map(|(key, found)| row(key, found, args.keys_only)));
+            rows.extend(page.iter().map(|(key, found)| row_json(key, found, args.keys_only)));
         } else {
-            output::raw(&[&lines(&page, args.keys_only)])?;
+            output::raw(&[&format_page(&page, args.keys_only)])?;
         }
     }
     if common.json { output::json(&json!({ "rows": rows })) } else { Ok(()) }
 }
 
-fn row(key: &Bytes, found: &Versioned, keys_only: bool) -> Value {
+fn row_json(key: &Bytes, found: &VersionedValue, keys_only: bool) -> Value {
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
     if !keys_only {
@@ -178,7 +178,7 @@ fn row(key: &Bytes, found: &Versioned, keys_only: bool) -> Value {
     object.into()
 }
 
-fn lines(page: &[(Bytes, Versioned)], keys_only: bool) -> Vec<u8> {
+fn format_page(page: &[(Bytes, VersionedValue)], keys_only: bool) -> Vec<u8> {
     let mut text = Vec::new();
     for (key, found) in page {
         escape::escape_to(&mut text, key);
@@ -191,11 +191,11 @@ fn lines(page: &[(Bytes, Versioned)], keys_only: bool) -> Vec<u8> {
     text
 }
 
-fn versioned(key: &Bytes, found: Option<&Versioned>) -> Value {
+fn versioned_json(key: &Bytes, found: Option<&VersionedValue>) -> Value {
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
     object.insert("found".into(), found.is_some().into());
-    if let Some(Versioned { value, version, config, gid, .. }) = found {
+    if let Some(VersionedValue { value, version, config, gid, .. }) = found {
         put_bytes(&mut object, "value", value);
         object.insert("version".into(), (*version).into());
         object.insert("config".into(), (*config).into());
@@ -204,11 +204,11 @@ fn versioned(key: &Bytes, found: Option<&Versioned>) -> Value {
     object.into()
 }
 
-fn done(common: &Common, key: &Bytes, written: &Written) -> Result<()> {
+fn print_written(common: &GlobalArgs, key: &Bytes, written: &WriteResult) -> Result<()> {
     if !common.json {
         return output::line("ok");
     }
-    let Written { version, config, gid, .. } = written;
+    let WriteResult { version, config, gid, .. } = written;
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
     object.insert("done".into(), true.into());
@@ -218,10 +218,10 @@ fn done(common: &Common, key: &Bytes, written: &Written) -> Result<()> {
     output::json(&object.into())
 }
 
-fn compared(common: &Common, key: &Bytes, outcome: Cas, why: &str) -> Result<()> {
+fn report_cas(common: &GlobalArgs, key: &Bytes, outcome: CasResult, reason: &str) -> Result<()> {
     let version = match outcome {
-        Cas::Done(written) => return done(common, key, &written),
-        Cas::Failed { version, .. } => version,
+        CasResult::Done(written) => return print_written(common, key, &written),
+        CasResult::Failed { version, .. } => version,
     };
     if common.json {
         let mut object = Map::new();
@@ -230,9 +230,9 @@ fn compared(common: &Common, key: &Bytes, outcome: Cas, why: &str) -> Result<()>
         object.insert("version".into(), version.into());
         output::json(&object.into())?;
     }
-    Err(exit::no(format!("key {} was not changed: {why} (version {version})", shown(key))))
+    Err(exit::failure(format!("key {} was not changed: {reason} (version {version})", abbreviate(key))))
 }
 
 fn no_such_key(key: &Bytes) -> anyhow::Error {
-    exit::no(format!("no such key: {}", shown(key)))
+    exit::failure(format!("no such key: {}", abbreviate(key)))
 }

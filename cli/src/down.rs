@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use serde_json::json;
 
-use crate::Common;
+use crate::GlobalArgs;
 use crate::cluster_dir::ClusterDir;
 use crate::{output, process, stop};
 
@@ -21,27 +21,27 @@ pub struct DownArgs {
 }
 
 /// `flotilla down`.
-pub async fn run(common: &Common, args: &DownArgs) -> Result<()> {
+pub async fn run(common: &GlobalArgs, args: &DownArgs) -> Result<()> {
     let name = args.dir.display();
     if ClusterDir::open(&args.dir)?.is_none() {
-        return say(common, &[], &[], format!("nothing is running: there is no cluster in {name}"));
+        return print_result(common, &[], &[], format!("nothing is running: there is no cluster in {name}"));
     }
     let _lock = ClusterDir::lock(&args.dir)?;
     let Some(dir) = ClusterDir::open(&args.dir)? else {
-        return say(common, &[], &[], format!("nothing is running: there is no cluster in {name}"));
+        return print_result(common, &[], &[], format!("nothing is running: there is no cluster in {name}"));
     };
     let running: Vec<_> =
-        dir.nodes().filter_map(|node| Some((node, process::running(&dir.node(node))?))).collect();
+        dir.nodes().filter_map(|node| Some((node, process::find_running(&dir.node_dir(node))?))).collect();
     if running.is_empty() {
-        return say(common, &[], &[], format!("nothing is running in {name}"));
+        return print_result(common, &[], &[], format!("nothing is running in {name}"));
     }
     let killed = stop::stop(&dir, &running).await?;
     let stopped: Vec<u32> = running.iter().map(|(node, _)| *node).collect();
     let count = stopped.len();
-    say(common, &stopped, &killed, format!("stopped {count} nodes; their data stays in {name}"))
+    print_result(common, &stopped, &killed, format!("stopped {count} nodes; their data stays in {name}"))
 }
 
-fn say(common: &Common, stopped: &[u32], killed: &[u32], text: String) -> Result<()> {
+fn print_result(common: &GlobalArgs, stopped: &[u32], killed: &[u32], text: String) -> Result<()> {
     if common.json {
         output::json(&json!({ "stopped": stopped, "killed": killed }))
     } else {

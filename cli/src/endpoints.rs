@@ -9,39 +9,40 @@ pub struct Endpoints(pub Vec<String>);
 
 /// Parses a list of endpoints.
 pub fn parse(text: &str) -> Result<Endpoints, String> {
-    let mut found: Vec<String> = Vec::new();
+    let mut addresses: Vec<String> = Vec::new();
     for item in text.split(',').map(str::trim) {
-        let before = found.last().and_then(|last| last.rsplit_once(':')).map(|(host, _)| host.to_owned());
-        let address = match (item.rsplit_once(':'), before) {
+        let previous_host =
+            addresses.last().and_then(|last| last.rsplit_once(':')).map(|(host, _)| host.to_owned());
+        let address = match (item.rsplit_once(':'), previous_host) {
             (Some(_), _) => item.to_owned(),
             (None, Some(host)) if !item.is_empty() => format!("{host}:{item}"),
             _ => return Err(format!("{item:?} is not host:port, as in 127.0.0.1:7101")),
         };
-        check(&address)?;
-        if !found.contains(&address) {
-            found.push(address);
+        validate(&address)?;
+        if !addresses.contains(&address) {
+            addresses.push(address);
         }
     }
-    Ok(Endpoints(found))
+    Ok(Endpoints(addresses))
 }
 
 /// Says what is wrong with an address.
-pub fn check(address: &str) -> Result<(), String> {
-    let wrong = |why: &str| format!("{address:?} is not host:port, as in 127.0.0.1:7101: {why}");
-    let (host, port) = address.rsplit_once(':').ok_or_else(|| wrong("the port is missing"))?;
+pub fn validate(address: &str) -> Result<(), String> {
+    let invalid = |reason: &str| format!("{address:?} is not host:port, as in 127.0.0.1:7101: {reason}");
+    let (host, port) = address.rsplit_once(':').ok_or_else(|| invalid("the port is missing"))?;
     let bracketed = host.starts_with('[') && host.ends_with(']');
     if host.is_empty() {
-        return Err(wrong("the host is missing"));
+        return Err(invalid("the host is missing"));
     }
     if host.contains("://") || host.contains(['/', '@', ' ']) {
-        return Err(wrong("leave out http:// and any path"));
+        return Err(invalid("leave out http:// and any path"));
     }
     if host.contains(':') && !bracketed {
-        return Err(wrong("an IPv6 host stands in brackets"));
+        return Err(invalid("an IPv6 host stands in brackets"));
     }
     match port.parse::<u16>() {
         Ok(1..) if port.bytes().all(|byte| byte.is_ascii_digit()) => Ok(()),
-        _ => Err(wrong("the port is a number from 1 to 65535")),
+        _ => Err(invalid("the port is a number from 1 to 65535")),
     }
 }
 
@@ -50,14 +51,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bare_port_has_the_host_before_it() {
-        let found = parse(DEFAULT_ENDPOINTS).unwrap();
-        assert_eq!(found.0, ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]);
+    fn bare_port_inherits_previous_host() {
+        let addresses = parse(DEFAULT_ENDPOINTS).unwrap();
+        assert_eq!(addresses.0, ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]);
         assert_eq!(parse("[::1]:1, db:2,3,3").unwrap().0, ["[::1]:1", "db:2", "db:3"]);
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn rejects_malformed_endpoints() {
         for text in
             ["", "7101", "host", "host:", ":1", "host:0", "host:70000", "http://a:1", "a:1,,b:2", "::1:7"]
         {

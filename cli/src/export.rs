@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use flotilla_client::{Client, ScanOptions, ScanRange};
 use serde_json::json;
 
-use crate::Common;
+use crate::GlobalArgs;
 use crate::output::{self, StdoutError};
 use crate::progress::Progress;
 use crate::{connect, duration, escape, exit, probe, status, table};
@@ -26,29 +26,29 @@ pub struct ExportArgs {
 }
 
 /// Where the lines go.
-enum Target {
+enum ExportSink {
     Stdout(BufWriter<std::io::Stdout>),
-    File { writer: BufWriter<File>, aside: PathBuf, path: PathBuf },
+    File { writer: BufWriter<File>, temp_path: PathBuf, path: PathBuf },
 }
 
 /// `flotilla export`.
-pub async fn run(common: &Common, args: ExportArgs) -> Result<()> {
-    let client = connect::many(common, 1).await?;
+pub async fn run(common: &GlobalArgs, args: ExportArgs) -> Result<()> {
+    let client = connect::for_many_operations(common, 1).await?;
     let started = Instant::now();
-    let mut target = Target::create(&args.file)?;
-    let copied = copy(common, &client, &mut target).await;
+    let mut sink = ExportSink::create(&args.file)?;
+    let copied = copy(common, &client, &mut sink).await;
     let (keys, bytes) = match copied {
         Ok(copied) => copied,
         Err(error) => {
-            target.discard();
+            sink.discard();
             return Err(error);
         }
     };
-    let to_file = target.finish()?;
-    summary(common, to_file, keys, bytes, started.elapsed())
+    let to_file = sink.finish()?;
+    print_summary(common, to_file, keys, bytes, started.elapsed())
 }
 
-async fn copy(common: &Common, client: &Client, target: &mut Target) -> Result<(u64, u64)> {
+async fn copy(common: &GlobalArgs, client: &Client, sink: &mut ExportSink) -> Result<(u64, u64)> {
     let progress = Progress::count(expected_keys(common).await);
     let (mut keys, mut bytes, mut text) = (0, 0, Vec::new());
     let mut scan = client.scan(ScanRange::All, ScanOptions::default());
@@ -61,57 +61,61 @@ async fn copy(common: &Common, client: &Client, target: &mut Target) -> Result<(
             text.push(b'\n');
             bytes += (key.len() + found.value.len()) as u64;
         }
-        target.write(&text)?;
+        sink.write(&text)?;
         keys += page.len() as u64;
-        progress.label(table::size(bytes));
+        progress.set_label(table::format_bytes(bytes));
         progress.advance(page.len() as u64);
     }
     Ok((keys, bytes))
 }
 
 /// How many keys there are by the shards' own count: only for the bar, so trouble does not matter.
-async fn expected_keys(common: &Common) -> Option<u64> {
-    let view = probe::view(&common.endpoints.0, common.timeout.min(Duration::from_secs(2))).await.ok()?;
-    Some(status::keys(&view)).filter(|keys| *keys > 0)
+async fn expected_keys(common: &GlobalArgs) -> Option<u64> {
+    let view =
+        probe::cluster_view(&common.endpoints.0, common.timeout.min(Duration::from_secs(2))).await.ok()?;
+    Some(status::key_count(&view)).filter(|keys| *keys > 0)
 }
 
-fn summary(common: &Common, to_file: bool, keys: u64, bytes: u64, took: Duration) -> Result<()> {
-    let seconds = took.as_secs_f64();
+fn print_summary(common: &GlobalArgs, to_file: bool, keys: u64, bytes: u64, elapsed: Duration) -> Result<()> {
+    let seconds = elapsed.as_secs_f64();
     let text = match common.json {
         true => json!({ "exported": keys, "bytes": bytes, "seconds": seconds }).to_string(),
-        false => format!("exported {keys} keys, {} in {}", table::size(bytes), duration::shown(took)),
+        false => {
+            format!("exported {keys} keys, {} in {}", table::format_bytes(bytes), duration::format(elapsed))
+        }
     };
     // Standard output holds the data, if that is where it went.
     if to_file {
         return output::line(text);
     }
-    output::note(text);
+    output::stderr_line(text);
     Ok(())
 }
 
-impl Target {
+impl ExportSink {
     fn create(path: &Path) -> Result<Self> {
         if path == Path::new("-") {
             return Ok(Self::Stdout(BufWriter::new(std::io::stdout())));
         }
         if path.exists() && !path.is_file() {
-            return Err(exit::misuse(format!(
+            return Err(exit::usage_error(format!(
                 "{} is no regular file; name one, or - for stdout",
                 path.display()
             )));
         }
-        let mut aside = path.as_os_str().to_owned();
-        aside.push(".tmp");
-        let aside = PathBuf::from(aside);
-        let file = File::create(&aside).with_context(|| format!("cannot create {}", aside.display()))?;
-        Ok(Self::File { writer: BufWriter::new(file), aside, path: path.to_owned() })
+        let mut temp_path = path.as_os_str().to_owned();
+        temp_path.push(".tmp");
+        let temp_path = PathBuf::from(temp_path);
+        let file =
+            File::create(&temp_path).with_context(|| format!("cannot create {}", temp_path.display()))?;
+        Ok(Self::File { writer: BufWriter::new(file), temp_path, path: path.to_owned() })
     }
 
     fn write(&mut self, text: &[u8]) -> Result<()> {
         match self {
             Self::Stdout(writer) => Ok(writer.write_all(text).map_err(StdoutError::from)?),
-            Self::File { writer, aside, .. } => {
-                writer.write_all(text).with_context(|| format!("cannot write {}", aside.display()))
+            Self::File { writer, temp_path, .. } => {
+                writer.write_all(text).with_context(|| format!("cannot write {}", temp_path.display()))
             }
         }
     }
@@ -123,10 +127,10 @@ impl Target {
                 writer.flush().map_err(StdoutError::from)?;
                 Ok(false)
             }
-            Self::File { writer, aside, path } => {
-                let done = complete(writer, &aside, &path);
+            Self::File { writer, temp_path, path } => {
+                let done = sync_and_rename(writer, &temp_path, &path);
                 if done.is_err() {
-                    let _ = std::fs::remove_file(&aside);
+                    let _ = std::fs::remove_file(&temp_path);
                 }
                 done.map(|()| true)
             }
@@ -135,16 +139,16 @@ impl Target {
 
     /// Removes what is there of a file that will not be complete.
     fn discard(self) {
-        if let Self::File { aside, .. } = self {
-            let _ = std::fs::remove_file(aside);
+        if let Self::File { temp_path, .. } = self {
+            let _ = std::fs::remove_file(temp_path);
         }
     }
 }
 
-fn complete(writer: BufWriter<File>, aside: &Path, path: &Path) -> Result<()> {
+fn sync_and_rename(writer: BufWriter<File>, temp_path: &Path, path: &Path) -> Result<()> {
     let file = writer.into_inner().map_err(std::io::IntoInnerError::into_error);
     let synced = file.and_then(|file| file.sync_all());
-    synced.with_context(|| format!("cannot write {}", aside.display()))?;
-    std::fs::rename(aside, path)
-        .with_context(|| format!("cannot rename {} to {}", aside.display(), path.display()))
+    synced.with_context(|| format!("cannot write {}", temp_path.display()))?;
+    std::fs::rename(temp_path, path)
+        .with_context(|| format!("cannot rename {} to {}", temp_path.display(), path.display()))
 }

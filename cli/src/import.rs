@@ -13,8 +13,8 @@ use flotilla_client::{Client, ClientError};
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::Common;
-use crate::lines::{Line, Lines};
+use crate::GlobalArgs;
+use crate::lines::{Line, LineReader};
 use crate::progress::Progress;
 use crate::{connect, duration, exit, output, table};
 
@@ -36,7 +36,7 @@ pub struct ImportArgs {
 }
 
 /// What became of one line's put.
-struct Put {
+struct PutOutcome {
     line: u64,
     length: u64,
     key: Bytes,
@@ -45,51 +45,51 @@ struct Put {
 }
 
 /// An import on its way.
-struct Import {
+struct Importer {
     client: Client,
     progress: Progress,
     in_flight_max: usize,
-    puts: JoinSet<Put>,
-    keys: HashSet<Bytes>,
+    puts: JoinSet<PutOutcome>,
+    keys_in_flight: HashSet<Bytes>,
     bytes_in_flight: u64,
     /// Lines whose put was acknowledged, and their bytes of keys and values.
     imported: u64,
     imported_bytes: u64,
     /// Of the puts that failed, the one that stands first in the file.
-    failed: Option<(u64, ClientError)>,
+    first_failure: Option<(u64, ClientError)>,
 }
 
 /// `flotilla import`.
-pub async fn run(common: &Common, args: ImportArgs) -> Result<()> {
-    let (mut lines, size) = Lines::open(&args.file).await?;
+pub async fn run(common: &GlobalArgs, args: ImportArgs) -> Result<()> {
+    let (mut lines, size) = LineReader::open(&args.file).await?;
     let in_flight_max = usize::from(args.in_flight);
-    let client = connect::many(common, in_flight_max).await?;
+    let client = connect::for_many_operations(common, in_flight_max).await?;
     let started = Instant::now();
-    let mut import = Import {
+    let mut import = Importer {
         client,
         progress: Progress::bytes(size),
         in_flight_max,
         puts: JoinSet::new(),
-        keys: HashSet::new(),
+        keys_in_flight: HashSet::new(),
         bytes_in_flight: 0,
         imported: 0,
         imported_bytes: 0,
-        failed: None,
+        first_failure: None,
     };
-    let unread = import.feed(&mut lines).await;
+    let read_result = import.send_lines(&mut lines).await;
     import.drain().await?;
-    import.conclude(&lines, unread)?;
-    import.summary(common, started.elapsed())
+    import.check_result(&lines, read_result)?;
+    import.print_summary(common, started.elapsed())
 }
 
-impl Import {
+impl Importer {
     /// Sends lines until the end or the first trouble, which is returned if it is the file's.
-    async fn feed(&mut self, lines: &mut Lines) -> Result<()> {
-        while self.failed.is_none() {
+    async fn send_lines(&mut self, lines: &mut LineReader) -> Result<()> {
+        while self.first_failure.is_none() {
             let Some(line) = lines.next().await? else { return Ok(()) };
-            let line = line.map_err(|error| exit::misuse(error.to_string()))?;
-            self.make_room(&line).await?;
-            if self.failed.is_none() {
+            let line = line.map_err(|error| exit::usage_error(error.to_string()))?;
+            self.wait_for_capacity(&line).await?;
+            if self.first_failure.is_none() {
                 self.send(line);
             }
         }
@@ -97,43 +97,43 @@ impl Import {
     }
 
     /// Waits until the line may be sent: few enough on their way, and none with the same key.
-    async fn make_room(&mut self, line: &Line) -> Result<()> {
-        let bytes = bytes_of(line);
+    async fn wait_for_capacity(&mut self, line: &Line) -> Result<()> {
+        let bytes = payload_bytes(line);
         while self.puts.len() >= self.in_flight_max
             || (self.bytes_in_flight > 0 && self.bytes_in_flight + bytes > IN_FLIGHT_BYTES_MAX)
-            || self.keys.contains(&line.key)
+            || self.keys_in_flight.contains(&line.key)
         {
-            self.take_one().await?;
+            self.join_next().await?;
         }
         Ok(())
     }
 
     fn send(&mut self, line: Line) {
-        self.keys.insert(line.key.clone());
-        let bytes = bytes_of(&line);
+        self.keys_in_flight.insert(line.key.clone());
+        let bytes = payload_bytes(&line);
         self.bytes_in_flight += bytes;
         let client = self.client.clone();
         self.puts.spawn(async move {
             let Line { number, length, key, value } = line;
             let result = client.put(key.clone(), value).await.map(drop);
-            Put { line: number, length, key, bytes, result }
+            PutOutcome { line: number, length, key, bytes, result }
         });
     }
 
-    async fn take_one(&mut self) -> Result<()> {
+    async fn join_next(&mut self) -> Result<()> {
         let Some(put) = self.puts.join_next().await else { return Ok(()) };
         let put = put.context("a put ended without an answer")?;
-        self.keys.remove(&put.key);
+        self.keys_in_flight.remove(&put.key);
         self.bytes_in_flight -= put.bytes;
         match put.result {
             Ok(()) => {
                 self.imported += 1;
                 self.imported_bytes += put.bytes;
-                self.progress.label(format!("{} lines", self.imported));
+                self.progress.set_label(format!("{} lines", self.imported));
                 self.progress.advance(put.length);
             }
-            Err(error) if self.failed.as_ref().is_none_or(|(line, _)| put.line < *line) => {
-                self.failed = Some((put.line, error));
+            Err(error) if self.first_failure.as_ref().is_none_or(|(line, _)| put.line < *line) => {
+                self.first_failure = Some((put.line, error));
             }
             Err(_) => {}
         }
@@ -142,38 +142,38 @@ impl Import {
 
     async fn drain(&mut self) -> Result<()> {
         while !self.puts.is_empty() {
-            self.take_one().await?;
+            self.join_next().await?;
         }
         Ok(())
     }
 
-    fn conclude(&mut self, lines: &Lines, unread: Result<()>) -> Result<()> {
+    fn check_result(&mut self, lines: &LineReader, read_result: Result<()>) -> Result<()> {
         let (name, imported) = (lines.name(), self.imported);
-        if let Some((line, error)) = self.failed.take() {
-            let words =
+        if let Some((line, error)) = self.first_failure.take() {
+            let message =
                 format!("{name}, line {line}: {imported} lines were imported, this one was not for certain");
-            return Err(error).context(words);
+            return Err(error).context(message);
         }
         let line = lines.number();
-        unread.with_context(|| {
+        read_result.with_context(|| {
             format!("{name}, line {line}: {imported} lines were imported, none from here on")
         })
     }
 
-    fn summary(&self, common: &Common, took: Duration) -> Result<()> {
+    fn print_summary(&self, common: &GlobalArgs, elapsed: Duration) -> Result<()> {
         let (lines, bytes) = (self.imported, self.imported_bytes);
         if common.json {
-            let seconds = took.as_secs_f64();
+            let seconds = elapsed.as_secs_f64();
             return output::json(&json!({ "imported": lines, "bytes": bytes, "seconds": seconds }));
         }
         output::line(format_args!(
             "imported {lines} lines, {} in {}",
-            table::size(bytes),
-            duration::shown(took)
+            table::format_bytes(bytes),
+            duration::format(elapsed)
         ))
     }
 }
 
-fn bytes_of(line: &Line) -> u64 {
+fn payload_bytes(line: &Line) -> u64 {
     (line.key.len() + line.value.len()) as u64
 }

@@ -29,11 +29,11 @@ pub mod endpoints;
 pub mod escape;
 pub mod exit;
 mod export;
-mod files;
 mod import;
 pub mod lines;
 mod migration;
 mod node;
+mod open_file_limit;
 pub mod output;
 mod ports;
 pub mod probe;
@@ -53,16 +53,16 @@ use clap::Parser;
 use args::{Args, Command};
 
 pub use cluster_dir::ClusterDir;
-pub use common::Common;
-pub use connect::many as connect_many;
+pub use common::GlobalArgs;
+pub use connect::for_many_operations as connect_many;
 pub use ctl::spec::parse as parse_group_spec;
-pub use migration::ask::{Asker, Grpc, accepted};
-pub use migration::reach::failed as store_error;
-pub use migration::restore::drive as drive_restore;
-pub use process::running as running_node;
+pub use migration::client::{MigrationClient, MigrationGrpc, ensure_accepted};
+pub use migration::restore::run_with_failover as drive_restore;
+pub use migration::target::to_exit_error as store_error;
+pub use process::find_running as running_node;
 pub use progress::Progress;
-pub use status::judge as cluster_health;
-pub use stop::{Signals, stop as stop_nodes};
+pub use status::assess as cluster_health;
+pub use stop::{ShutdownSignals, stop as stop_nodes};
 pub use up::start_missing as start_missing_nodes;
 
 /// Runs the `flotilla` command with the arguments of this process.
@@ -75,7 +75,7 @@ pub fn main() -> ExitCode {
     let is_node = workers.is_some();
     let code = run(workers, dispatch(args));
     if is_node {
-        exit::at_once(code);
+        exit::exit_immediately(code);
     }
     ExitCode::from(code)
 }
@@ -87,7 +87,7 @@ pub fn run(workers: Option<usize>, command: impl Future<Output = Result<()>>) ->
 }
 
 fn block_on(workers: Option<usize>, command: impl Future<Output = Result<()>>) -> Result<()> {
-    files::allow();
+    open_file_limit::raise();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if let Some(workers) = workers {
         runtime.worker_threads(workers);
@@ -117,8 +117,8 @@ async fn dispatch(Args { common, command }: Args) -> Result<()> {
         Command::MigrationStore(args) => Box::pin(migration::store::run(&common, *args)).await,
         Command::Status => Box::pin(status::run(&common)).await,
         Command::Check(args) => Box::pin(check::run(&common, args)).await,
-        Command::Bench(_) => Err(exit::in_lab("bench")),
-        Command::Chaos(_) => Err(exit::in_lab("chaos")),
-        Command::Report(_) => Err(exit::in_lab("report")),
+        Command::Bench(_) => Err(exit::lab_command_error("bench")),
+        Command::Chaos(_) => Err(exit::lab_command_error("chaos")),
+        Command::Report(_) => Err(exit::lab_command_error("report")),
     }
 }

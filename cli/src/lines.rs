@@ -34,30 +34,30 @@ pub enum LineError {
     /// No tab.
     NoTab,
     /// More than one tab.
-    Tabs,
+    MultipleTabs,
     /// Nothing before the tab.
-    NoKey,
+    EmptyKey,
     /// A wrong escape in the key or the value.
     Escape(&'static str, EscapeError),
     /// The key or the value is over its limit.
     TooLong(&'static str, usize, usize),
     /// The line is longer than any key and value can be.
-    Endless,
+    LineTooLong,
 }
 
 impl fmt::Display for LineError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoTab => f.write_str("there is no tab between key and value"),
-            Self::Tabs => {
+            Self::MultipleTabs => {
                 f.write_str("there is more than one tab; write \\t for a tab inside a key or value")
             }
-            Self::NoKey => f.write_str("the key is empty; keys have at least one byte"),
+            Self::EmptyKey => f.write_str("the key is empty; keys have at least one byte"),
             Self::Escape(part, error) => write!(f, "the {part} is wrongly escaped: {error}"),
             Self::TooLong(part, length, limit) => {
                 write!(f, "the {part} has {length} bytes, the limit is {limit}")
             }
-            Self::Endless => {
+            Self::LineTooLong => {
                 write!(f, "it is longer than {LINE_BYTES_MAX} bytes, the most a key and a value can need")
             }
         }
@@ -65,13 +65,13 @@ impl fmt::Display for LineError {
 }
 
 /// Reads lines one by one.
-pub struct Lines {
+pub struct LineReader {
     reader: Box<dyn AsyncBufRead + Unpin + Send>,
     number: u64,
     name: String,
 }
 
-impl Lines {
+impl LineReader {
     /// Opens a file, or standard input for `-`. Gives its size too, if it has one.
     pub async fn open(path: &Path) -> Result<(Self, Option<u64>)> {
         if path == Path::new("-") {
@@ -79,8 +79,8 @@ impl Lines {
         }
         let file = tokio::fs::File::open(path).await;
         let file = file.with_context(|| format!("cannot open {}", path.display()))?;
-        let about = file.metadata().await.with_context(|| format!("cannot read {}", path.display()))?;
-        let size = about.is_file().then_some(about.len());
+        let metadata = file.metadata().await.with_context(|| format!("cannot read {}", path.display()))?;
+        let size = metadata.is_file().then_some(metadata.len());
         Ok((Self::new(file, &path.display().to_string()), size))
     }
 
@@ -111,7 +111,7 @@ impl Lines {
         }
         self.number += 1;
         if length > LINE_BYTES_MAX {
-            return Ok(Some(Err(LineError::Endless)));
+            return Ok(Some(Err(LineError::LineTooLong)));
         }
         let text = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
         let parsed = parse(text);
@@ -123,16 +123,16 @@ fn parse(text: &[u8]) -> Result<(Bytes, Bytes), LineError> {
     let tab = text.iter().position(|&byte| byte == b'\t').ok_or(LineError::NoTab)?;
     let (key, value) = (&text[..tab], &text[tab + 1..]);
     if value.contains(&b'\t') {
-        return Err(LineError::Tabs);
+        return Err(LineError::MultipleTabs);
     }
     if key.is_empty() {
-        return Err(LineError::NoKey);
+        return Err(LineError::EmptyKey);
     }
-    Ok((part("key", key, KEY_BYTES_MAX)?, part("value", value, VALUE_BYTES_MAX)?))
+    Ok((parse_field("key", key, KEY_BYTES_MAX)?, parse_field("value", value, VALUE_BYTES_MAX)?))
 }
 
-fn part(name: &'static str, text: &[u8], limit: usize) -> Result<Bytes, LineError> {
-    let bytes = escape::unescaped(text).map_err(|error| LineError::Escape(name, error))?;
+fn parse_field(name: &'static str, text: &[u8], limit: usize) -> Result<Bytes, LineError> {
+    let bytes = escape::unescape(text).map_err(|error| LineError::Escape(name, error))?;
     if bytes.len() > limit {
         return Err(LineError::TooLong(name, bytes.len(), limit));
     }
@@ -144,21 +144,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_a_key_a_tab_and_a_value() {
+    fn parses_key_tab_value_and_rejects_malformed() {
         assert_eq!(parse(b"a\tb"), Ok(("a".into(), "b".into())));
         assert_eq!(parse(b"a\\tb\t"), Ok(("a\tb".into(), "".into())));
         assert_eq!(parse(b"ab"), Err(LineError::NoTab));
         assert_eq!(parse(b""), Err(LineError::NoTab));
-        assert_eq!(parse(b"a\tb\tc"), Err(LineError::Tabs));
-        assert_eq!(parse(b"\tb"), Err(LineError::NoKey));
-        assert_eq!(parse(b"a\t\\"), Err(LineError::Escape("value", EscapeError::End)));
+        assert_eq!(parse(b"a\tb\tc"), Err(LineError::MultipleTabs));
+        assert_eq!(parse(b"\tb"), Err(LineError::EmptyKey));
+        assert_eq!(parse(b"a\t\\"), Err(LineError::Escape("value", EscapeError::TrailingBackslash)));
         let long = [&[b'k'; KEY_BYTES_MAX + 1][..], b"\tv"].concat();
         assert_eq!(parse(&long), Err(LineError::TooLong("key", KEY_BYTES_MAX + 1, KEY_BYTES_MAX)));
     }
 
     #[tokio::test]
-    async fn the_last_line_needs_no_newline() {
-        let mut lines = Lines::new(&b"a\tb\nc\td"[..], "test");
+    async fn last_line_needs_no_newline() {
+        let mut lines = LineReader::new(&b"a\tb\nc\td"[..], "test");
         let mut found = Vec::new();
         while let Some(line) = lines.next().await.unwrap() {
             let line = line.unwrap();

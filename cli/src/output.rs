@@ -55,7 +55,7 @@ pub fn json(value: &Value) -> Result<()> {
 }
 
 /// Writes a line to stderr. If nobody listens there, nothing can be done about it.
-pub fn note(text: impl fmt::Display) {
+pub fn stderr_line(text: impl fmt::Display) {
     let _ = io::stderr().lock().write_all(format!("{text}\n").as_bytes());
 }
 
@@ -68,13 +68,13 @@ pub(crate) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8
 }
 
 /// A key or value as it is shown to people inside a sentence.
-pub(crate) fn shown(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(&escape::escaped(bytes)).into_owned();
-    match text.char_indices().nth(SHOWN_CHARS_MAX) {
+pub(crate) fn abbreviate(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(&escape::escape(bytes)).into_owned();
+    match text.char_indices().nth(DISPLAY_CHARS_MAX) {
         Some((cut, _)) => format!("{}...", &text[..cut]),
         None => text,
     }
 }
 
 /// Longer keys and values are cut in messages.
-const SHOWN_CHARS_MAX: usize = 80;
+const DISPLAY_CHARS_MAX: usize = 80;

@@ -9,12 +9,12 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// A process that is known to be a node's.
 #[derive(Clone, Debug)]
-pub struct Process {
+pub struct NodeProcess {
     pid: i32,
     data: PathBuf,
 }
 
-impl Process {
+impl NodeProcess {
     /// The process with this pid, which runs the node whose data is in `data`.
     pub fn new(pid: u32, data: PathBuf) -> Self {
         Self { pid: i32::try_from(pid).unwrap_or(0), data }
@@ -27,7 +27,7 @@ impl Process {
 
     /// Whether it still runs; a zombie does not.
     pub fn is_alive(&self) -> bool {
-        runs_on(self.pid, &self.data)
+        is_node_process(self.pid, &self.data)
     }
 
     /// Asks it to stop. One that has gone meanwhile has stopped.
@@ -59,21 +59,21 @@ fn pid_file(node_dir: &Path) -> PathBuf {
 }
 
 /// The process of the node in this directory, if it runs.
-pub fn running(node_dir: &Path) -> Option<Process> {
+pub fn find_running(node_dir: &Path) -> Option<NodeProcess> {
     let pid: u32 = fs::read_to_string(pid_file(node_dir)).ok()?.trim().parse().ok()?;
-    let process = Process::new(pid, data_dir(node_dir));
+    let process = NodeProcess::new(pid, data_dir(node_dir));
     process.is_alive().then_some(process)
 }
 
 /// Writes the pid file.
-pub fn remember(node_dir: &Path, pid: u32) -> Result<()> {
+pub fn write_pid_file(node_dir: &Path, pid: u32) -> Result<()> {
     let path = pid_file(node_dir);
-    crate::cluster_dir::write_whole(&path, format!("{pid}\n").as_bytes())
+    crate::cluster_dir::write_atomically(&path, format!("{pid}\n").as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Removes the pid file: the node was stopped on purpose.
-pub fn forget(node_dir: &Path) -> Result<()> {
+pub fn remove_pid_file(node_dir: &Path) -> Result<()> {
     let path = pid_file(node_dir);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -84,12 +84,12 @@ pub fn forget(node_dir: &Path) -> Result<()> {
 }
 
 /// Whether the node was stopped on purpose, or never started.
-pub fn is_forgotten(node_dir: &Path) -> bool {
+pub fn has_no_pid_file(node_dir: &Path) -> bool {
     !pid_file(node_dir).exists()
 }
 
 /// A pid is used again some day, so the command line must name the node's data directory.
-fn runs_on(pid: i32, data: &Path) -> bool {
+fn is_node_process(pid: i32, data: &Path) -> bool {
     let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
     let mut arguments = line.split(|byte| *byte == 0).skip(1);
     arguments.next() == Some(b"node") && arguments.any(|argument| argument == data.as_os_str().as_bytes())
@@ -100,9 +100,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_process_with_the_same_pid_is_not_ours() {
-        let me = Process::new(std::process::id(), PathBuf::from("/nowhere/node-1/data"));
+    fn reused_pid_is_not_mistaken_for_node() {
+        let me = NodeProcess::new(std::process::id(), PathBuf::from("/nowhere/node-1/data"));
         assert!(!me.is_alive());
-        assert!(!Process::new(0, PathBuf::new()).is_alive());
+        assert!(!NodeProcess::new(0, PathBuf::new()).is_alive());
     }
 }

@@ -6,24 +6,24 @@ use anyhow::{Context, Result};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::cluster_dir::ClusterDir;
-use crate::process::{self, Process};
+use crate::process::{self, NodeProcess};
 use crate::progress::Progress;
 
 /// How long a node may take to stop politely.
-const POLITE_MAX: Duration = Duration::from_secs(20);
+const GRACEFUL_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the kernel may take to remove a killed process: a disk that hangs.
-const KILLED_MAX: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to look whether a process is gone.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// SIGTERM and SIGINT.
-pub struct Signals {
+pub struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Option<Signal>,
 }
 
-impl Signals {
+impl ShutdownSignals {
     /// From now on these signals do not end the process.
     pub fn listen() -> Result<Self> {
         let listen = |kind| signal(kind).context("cannot listen for signals");
@@ -35,7 +35,7 @@ impl Signals {
     }
 
     /// SIGHUP as well, unless it is ignored, as under `nohup`.
-    pub fn and_hangup(self) -> Result<Self> {
+    pub fn with_hangup(self) -> Result<Self> {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
         // A bit for each signal, and this is the first.
@@ -57,47 +57,47 @@ impl Signals {
 }
 
 /// Stops these processes of a cluster: politely, after a while by force. Says which were killed.
-pub async fn stop(dir: &ClusterDir, running: &[(u32, Process)]) -> Result<Vec<u32>> {
-    let progress = Progress::steps();
+pub async fn stop(dir: &ClusterDir, running: &[(u32, NodeProcess)]) -> Result<Vec<u32>> {
+    let progress = Progress::spinner();
     for (node, process) in running {
         process.terminate().with_context(|| format!("cannot stop node {node} (pid {})", process.pid()))?;
     }
-    let mut left = wait_until_gone(running.to_vec(), POLITE_MAX, &progress).await;
-    for (node, process) in &left {
-        let seconds = POLITE_MAX.as_secs();
-        progress.note(format_args!(
+    let mut remaining = wait_for_exit(running.to_vec(), GRACEFUL_STOP_TIMEOUT, &progress).await;
+    for (node, process) in &remaining {
+        let seconds = GRACEFUL_STOP_TIMEOUT.as_secs();
+        progress.println(format_args!(
             "node {node} (pid {}) did not stop within {seconds} s: killed",
             process.pid()
         ));
         process.kill().with_context(|| format!("cannot kill node {node} (pid {})", process.pid()))?;
     }
-    let killed = left.iter().map(|(node, _)| *node).collect();
-    left = wait_until_gone(left, KILLED_MAX, &progress).await;
-    if let Some((node, process)) = left.first() {
+    let killed = remaining.iter().map(|(node, _)| *node).collect();
+    remaining = wait_for_exit(remaining, KILL_TIMEOUT, &progress).await;
+    if let Some((node, process)) = remaining.first() {
         anyhow::bail!(
             "node {node} (pid {}) is still there after SIGKILL: does its disk hang?",
             process.pid()
         );
     }
     for (node, _) in running {
-        process::forget(&dir.node(*node))?;
+        process::remove_pid_file(&dir.node_dir(*node))?;
     }
     Ok(killed)
 }
 
-async fn wait_until_gone(
-    mut left: Vec<(u32, Process)>,
-    limit: Duration,
+async fn wait_for_exit(
+    mut remaining: Vec<(u32, NodeProcess)>,
+    timeout: Duration,
     progress: &Progress,
-) -> Vec<(u32, Process)> {
+) -> Vec<(u32, NodeProcess)> {
     let started = Instant::now();
     loop {
-        left.retain(|(_, process)| process.is_alive());
-        if left.is_empty() || started.elapsed() >= limit {
-            return left;
+        remaining.retain(|(_, process)| process.is_alive());
+        if remaining.is_empty() || started.elapsed() >= timeout {
+            return remaining;
         }
-        let names: Vec<_> = left.iter().map(|(node, _)| node.to_string()).collect();
-        progress.say(format!("waiting for node {} to stop", names.join(", ")));
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        let names: Vec<_> = remaining.iter().map(|(node, _)| node.to_string()).collect();
+        progress.set_status(format!("waiting for node {} to stop", names.join(", ")));
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

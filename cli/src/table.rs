@@ -21,12 +21,12 @@ pub fn table<const N: usize>(headings: [&str; N]) -> Table {
 }
 
 /// The table as text, without blanks at the ends of lines.
-pub fn text(table: &Table) -> String {
+pub fn render(table: &Table) -> String {
     table.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
 }
 
 /// A number of bytes for people.
-pub fn size(bytes: u64) -> String {
+pub fn format_bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut amount = bytes as f64;
     let mut unit = 0;
@@ -38,18 +38,18 @@ pub fn size(bytes: u64) -> String {
 }
 
 /// Numbers as ranges: `0-3, 7, 9-12`.
-pub(crate) fn ranges(numbers: &[u32]) -> String {
-    let mut found: Vec<(u32, u32)> = Vec::new();
+pub(crate) fn format_ranges(numbers: &[u32]) -> String {
+    let mut runs: Vec<(u32, u32)> = Vec::new();
     for &number in numbers {
-        match found.last_mut() {
+        match runs.last_mut() {
             Some((_, last)) if *last + 1 == number => *last = number,
-            _ => found.push((number, number)),
+            _ => runs.push((number, number)),
         }
     }
-    let shown = |(first, last): &(u32, u32)| {
+    let format_run = |(first, last): &(u32, u32)| {
         if first == last { first.to_string() } else { format!("{first}-{last}") }
     };
-    found.iter().map(shown).collect::<Vec<_>>().join(", ")
+    runs.iter().map(format_run).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -57,17 +57,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_and_ranges_are_short() {
-        assert_eq!(size(17), "17 B");
-        assert_eq!(size(3 * 1024 * 1024 / 2), "1.5 MiB");
-        assert_eq!(ranges(&[0, 1, 2, 5, 7, 8]), "0-2, 5, 7-8");
-        assert_eq!(ranges(&[]), "");
+    fn formats_sizes_and_ranges() {
+        assert_eq!(format_bytes(17), "17 B");
+        assert_eq!(format_bytes(3 * 1024 * 1024 / 2), "1.5 MiB");
+        assert_eq!(format_ranges(&[0, 1, 2, 5, 7, 8]), "0-2, 5, 7-8");
+        assert_eq!(format_ranges(&[]), "");
     }
 
     #[test]
-    fn columns_line_up() {
+    fn columns_are_aligned() {
         let mut table = table(["node", ">lag"]);
         table.add_row(["1", "5"]).add_row(["2", "1000"]);
-        assert_eq!(text(&table), "node   lag\n1        5\n2     1000\n");
+        assert_eq!(render(&table), "node   lag\n1        5\n2     1000\n");
     }
 }

@@ -29,7 +29,7 @@ fn stdin() -> Result<Bytes> {
         .read_to_end(&mut value)
         .context("cannot read the value from standard input")?;
     if value.len() > VALUE_BYTES_MAX {
-        return Err(exit::misuse(format!(
+        return Err(exit::usage_error(format!(
             "the value on standard input is longer than {VALUE_BYTES_MAX} bytes, the limit of one value: split it"
         )));
     }

@@ -35,7 +35,7 @@ impl SessionClock {
     }
 
     /// A shard said what time it is. Only answers to writes are fresh enough to be believed.
-    pub fn heard(&self, time_ms: u64) {
+    pub fn observe(&self, time_ms: u64) {
         if self.now_ms().abs_diff(time_ms) > TOLERANCE_MS {
             self.set(time_ms);
         }
@@ -67,31 +67,31 @@ impl SessionClock {
 mod tests {
     use super::*;
 
-    struct At(u64);
+    struct FixedClock(u64);
 
-    impl Clock for At {
+    impl Clock for FixedClock {
         fn now_ms(&self) -> u64 {
             self.0
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_clock_far_off_is_put_right() {
+    async fn large_clock_offset_is_corrected() {
         for wrong in [0, 5, u64::MAX] {
-            let clock = SessionClock::new(&At(wrong));
-            clock.heard(1_700_000_000_000);
+            let clock = SessionClock::new(&FixedClock(wrong));
+            clock.observe(1_700_000_000_000);
             if wrong != u64::MAX {
                 assert_eq!(clock.now_ms(), 1_700_000_000_000);
             }
-            clock.heard(0);
-            clock.heard(u64::MAX);
+            clock.observe(0);
+            clock.observe(u64::MAX);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn small_differences_are_left_alone() {
-        let clock = SessionClock::new(&At(1_000_000));
-        clock.heard(1_004_000);
+    async fn offset_within_tolerance_is_ignored() {
+        let clock = SessionClock::new(&FixedClock(1_000_000));
+        clock.observe(1_004_000);
         assert_eq!(clock.now_ms(), 1_000_000);
         tokio::time::advance(std::time::Duration::from_secs(3)).await;
         assert_eq!((clock.now_ms(), clock.corrections()), (1_003_000, 0));

@@ -3,15 +3,15 @@
 use flotilla_proto::kv_v1::op::Kind;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Consistency, Op, Reply, WriteId};
 
-use crate::check::first_key;
+use crate::call::Request;
 use crate::clock::SessionClock;
-use crate::drive::Exchange;
-use crate::failure::Failure;
-use crate::shared::Shared;
-use crate::trip::Target;
-use crate::verdict::{Verdict, of_reply};
+use crate::context::ClientContext;
+use crate::decision::{RetryDecision, classify_reply};
+use crate::endpoint_error::EndpointError;
+use crate::retry::Target;
+use crate::validate::first_key;
 
-pub(crate) struct Command<'a> {
+pub(crate) struct CommandCall<'a> {
     pub op: Op,
     /// The same in every attempt; a get has none.
     pub id: Option<WriteId>,
@@ -19,37 +19,37 @@ pub(crate) struct Command<'a> {
     pub clock: &'a SessionClock,
 }
 
-impl Exchange for Command<'_> {
-    type Answer = Reply;
+impl Request for CommandCall<'_> {
+    type Response = Reply;
 
     fn describe(&self) -> String {
         describe(&self.op)
     }
 
-    async fn attempt(&self, shared: &Shared, target: &Target) -> Verdict<Reply> {
-        match self.ask(shared, target).await {
-            Ok(reply) if reply.is_outcome() && !self.is_complete(&reply) => Verdict::Unknown {
-                why: "the reply lacks the outcome of an operation of the batch".to_owned(),
+    async fn attempt(&self, context: &ClientContext, target: &Target) -> RetryDecision<Reply> {
+        match self.send(context, target).await {
+            Ok(reply) if reply.is_outcome() && !self.is_complete(&reply) => RetryDecision::Unknown {
+                reason: "the reply lacks the outcome of an operation of the batch".to_owned(),
             },
             Ok(reply) => {
-                self.hear_the_time(&reply);
-                of_reply(reply)
+                self.sync_clock(&reply);
+                classify_reply(reply)
             }
-            Err(failure) => Verdict::Failed(failure),
+            Err(failure) => RetryDecision::Failed(failure),
         }
     }
 }
 
-impl Command<'_> {
-    async fn ask(&self, shared: &Shared, target: &Target) -> Result<Reply, Failure> {
+impl CommandCall<'_> {
+    async fn send(&self, context: &ClientContext, target: &Target) -> Result<Reply, EndpointError> {
         let request = |now| CommandRequest {
             gid: target.gid,
             id: self.id,
             op: Some(self.op.clone()),
             consistency: self.consistency.into(),
-            timeout_ms: target.server_ms(now),
+            timeout_ms: target.server_timeout_ms(now),
         };
-        shared.pipe(&target.address)?.call(request, target.until).await
+        context.stream(&target.address)?.call(request, target.deadline).await
     }
 
     /// Returns whether the reply to a batch has an outcome for each operation, up to a failed compare.
@@ -60,13 +60,13 @@ impl Command<'_> {
     }
 
     /// Writes are stamped with the leader's clock; the time that comes with a read may be old. A refusal may be about the time.
-    fn hear_the_time(&self, reply: &Reply) {
+    fn sync_clock(&self, reply: &Reply) {
         if self.id.is_none() {
             return;
         }
         match reply.code() {
             Code::SessionExpired => self.clock.set(reply.time_ms),
-            Code::Ok | Code::NoKey | Code::CompareFailed | Code::Invalid => self.clock.heard(reply.time_ms),
+            Code::Ok | Code::NoKey | Code::CompareFailed | Code::Invalid => self.clock.observe(reply.time_ms),
             _ => {}
         }
     }
@@ -83,15 +83,15 @@ pub(crate) fn describe(op: &Op) -> String {
         Some(Kind::Batch(batch)) => return format!("a batch of {} operations", batch.ops.len()),
         None => "an operation",
     };
-    format!("{name} \"{}\"", shown(first_key(op).unwrap_or_default()))
+    format!("{name} \"{}\"", display_key(first_key(op).unwrap_or_default()))
 }
 
 /// A key for people, shortened.
-fn shown(key: &[u8]) -> String {
-    const SHOWN_MAX: usize = 64;
+fn display_key(key: &[u8]) -> String {
+    const DISPLAY_LEN_MAX: usize = 64;
     match std::str::from_utf8(key) {
-        Ok(text) if text.chars().count() <= SHOWN_MAX => text.escape_debug().to_string(),
-        _ if key.len() <= SHOWN_MAX => key.escape_ascii().to_string(),
-        _ => format!("{}...", key[..SHOWN_MAX].escape_ascii()),
+        Ok(text) if text.chars().count() <= DISPLAY_LEN_MAX => text.escape_debug().to_string(),
+        _ if key.len() <= DISPLAY_LEN_MAX => key.escape_ascii().to_string(),
+        _ => format!("{}...", key[..DISPLAY_LEN_MAX].escape_ascii()),
     }
 }

@@ -7,32 +7,32 @@ use flotilla_proto::ctrl_v1::{QueryRequest, QueryResponse, ShardConfig};
 use flotilla_types::ShardId;
 use tokio::time::Instant;
 
-use crate::drive::{Exchange, drive, rpc};
+use crate::call::{Request, call_with_retry, rpc};
+use crate::context::ClientContext;
+use crate::decision::{RetryDecision, redirect_to_leader};
+use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 use crate::error::ClientError;
-use crate::failure::{Failure, FailureKind};
-use crate::shared::Shared;
-use crate::trip::{ATTEMPT, Manner, Place, Target};
-use crate::verdict::{Verdict, of_leader};
+use crate::retry::{ATTEMPT_TIMEOUT, CallOptions, Route, Target};
 
 /// The first attempt to learn something of the cluster is short: the next endpoint may well be better.
-const FIRST_ATTEMPT: Duration = Duration::from_millis(500);
+const STALE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many configurations one look for an earlier owner goes through.
-const WALK_STEPS: u64 = 16;
+const OWNER_SEARCH_CONFIGS_MAX: u64 = 16;
 
 /// A question to the controller.
-pub(crate) struct Question {
+pub(crate) struct QueryCall {
     pub request: QueryRequest,
 }
 
-impl Question {
+impl QueryCall {
     /// The latest configuration and directory.
     pub fn latest(stale: bool) -> Self {
-        Self { request: QueryRequest { num: None, directory: true, stale } }
+        Self { request: QueryRequest { num: None, registry: true, stale } }
     }
 }
 
-impl Exchange for Question {
-    type Answer = QueryResponse;
+impl Request for QueryCall {
+    type Response = QueryResponse;
 
     fn describe(&self) -> String {
         match self.request.num {
@@ -41,63 +41,77 @@ impl Exchange for Question {
         }
     }
 
-    async fn attempt(&self, shared: &Shared, target: &Target) -> Verdict<QueryResponse> {
-        match self.ask(shared, target).await {
-            Ok(answer) => self.judge(shared, target, answer),
-            Err(failure) => Verdict::Failed(failure),
+    async fn attempt(&self, context: &ClientContext, target: &Target) -> RetryDecision<QueryResponse> {
+        match self.send(context, target).await {
+            Ok(response) => self.classify(context, target, response),
+            Err(failure) => RetryDecision::Failed(failure),
         }
     }
 }
 
-impl Question {
-    async fn ask(&self, shared: &Shared, target: &Target) -> Result<QueryResponse, Failure> {
-        let mut client = shared.links.ctrl(&target.address)?;
-        let request = shared.links.request(self.request, target.budget());
+impl QueryCall {
+    async fn send(&self, context: &ClientContext, target: &Target) -> Result<QueryResponse, EndpointError> {
+        let mut client = context.connections.ctrl(&target.address)?;
+        let request = context.connections.request(self.request, target.remaining());
         rpc(target, client.query(request)).await
     }
 
-    fn judge(&self, shared: &Shared, target: &Target, answer: QueryResponse) -> Verdict<QueryResponse> {
-        if let Some(leader) = answer.leader {
-            shared.topology.controllers(&leader.controllers);
-            return of_leader(leader);
+    fn classify(
+        &self,
+        context: &ClientContext,
+        target: &Target,
+        response: QueryResponse,
+    ) -> RetryDecision<QueryResponse> {
+        if let Some(leader) = response.leader {
+            context.topology.set_controllers(&leader.controllers);
+            return redirect_to_leader(leader);
         }
-        let born = answer.directory.as_ref().is_some_and(|directory| !directory.cluster.is_empty());
-        if self.request.directory && !born {
-            let why = "the cluster is not there yet: its controller has not started".to_owned();
-            return Verdict::Later { after: Duration::ZERO, elsewhere: true, why };
+        let bootstrapped = response.registry.as_ref().is_some_and(|registry| !registry.cluster.is_empty());
+        if self.request.registry && !bootstrapped {
+            let reason = "the cluster is not there yet: its controller has not started".to_owned();
+            return RetryDecision::RetryLater { after: Duration::ZERO, try_other_replica: true, reason };
         }
-        let of_cluster = answer.directory.as_ref().map_or(Ok(()), |it| shared.same_cluster(&it.cluster));
-        match of_cluster {
-            Ok(()) => Verdict::Done(answer),
-            Err(said) => Verdict::Failed(Failure::unsent(&target.address, FailureKind::WrongCluster, said)),
+        let cluster_check =
+            response.registry.as_ref().map_or(Ok(()), |it| context.check_cluster(&it.cluster));
+        match cluster_check {
+            Ok(()) => RetryDecision::Done(response),
+            Err(detail) => RetryDecision::Failed(EndpointError::unsent(
+                &target.address,
+                EndpointErrorKind::WrongCluster,
+                detail,
+            )),
         }
     }
 }
 
 /// How a question is asked.
-pub(crate) fn manner(stale: bool, deadline: Instant) -> Manner {
-    let attempt = if stale { FIRST_ATTEMPT } else { ATTEMPT };
-    Manner { place: Place::Controller, writes: false, any_replica: stale, attempt, deadline }
+pub(crate) fn call_options(stale: bool, deadline: Instant) -> CallOptions {
+    let attempt_timeout = if stale { STALE_ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT };
+    CallOptions { route: Route::Controller, is_write: false, any_replica: stale, attempt_timeout, deadline }
 }
 
 /// Learns the latest configuration and directory: as good as any replica knows them.
-pub(crate) async fn learn(shared: &Shared, stale: bool, deadline: Instant) -> Result<(), ClientError> {
-    let answer = drive(shared, &Question::latest(stale), manner(stale, deadline)).await?;
+pub(crate) async fn refresh_topology(
+    context: &ClientContext,
+    stale: bool,
+    deadline: Instant,
+) -> Result<(), ClientError> {
+    let response = call_with_retry(context, &QueryCall::latest(stale), call_options(stale, deadline)).await?;
     // The exchange has checked the cluster.
-    drop(shared.learn(&answer));
+    drop(context.update_topology(&response));
     Ok(())
 }
 
 /// The newest configuration below `below` in which somebody else than at `below` owned the shard, with that owner.
-pub(crate) async fn earlier_owner(
-    shared: &Shared,
+pub(crate) async fn find_previous_owner(
+    context: &ClientContext,
     shard: ShardId,
     below: u64,
     deadline: Instant,
 ) -> Option<(u64, u64)> {
     let mut owner = None;
-    for num in (below.saturating_sub(WALK_STEPS)..=below).rev() {
-        let earlier = config(shared, num, deadline).await?.owner(shard).get();
+    for num in (below.saturating_sub(OWNER_SEARCH_CONFIGS_MAX)..=below).rev() {
+        let earlier = fetch_config(context, num, deadline).await?.owner(shard).get();
         match owner {
             None => owner = Some(earlier),
             Some(owner) if earlier != owner && earlier != 0 => return Some((num, earlier)),
@@ -108,17 +122,17 @@ pub(crate) async fn earlier_owner(
 }
 
 /// A configuration by number, from memory or from any controller.
-async fn config(shared: &Shared, num: u64, deadline: Instant) -> Option<Arc<ShardConfig>> {
-    let view = shared.topology.view();
+async fn fetch_config(context: &ClientContext, num: u64, deadline: Instant) -> Option<Arc<ShardConfig>> {
+    let view = context.topology.view();
     if view.config.num == num {
         return Some(view.config);
     }
-    if let Some(config) = shared.topology.old_config(num) {
+    if let Some(config) = context.topology.old_config(num) {
         return Some(config);
     }
-    let question = Question { request: QueryRequest { num: Some(num), directory: false, stale: true } };
-    let answer = drive(shared, &question, manner(true, deadline)).await.ok()?;
-    let config = Arc::new(answer.config?);
-    shared.topology.remember_config(config.clone());
+    let query = QueryCall { request: QueryRequest { num: Some(num), registry: false, stale: true } };
+    let response = call_with_retry(context, &query, call_options(true, deadline)).await.ok()?;
+    let config = Arc::new(response.config?);
+    context.topology.cache_config(config.clone());
     Some(config)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_proto::ctrl_v1::Code as AdminCode;
 use flotilla_proto::kv_v1::Code;
 
-use crate::failure::{Failure, Failures};
+use crate::endpoint_error::{EndpointError, EndpointErrorList};
 
 /// Why a call did not succeed. [`ClientError::is_indeterminate`] tells whether a write may have happened all the same.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -34,51 +34,51 @@ pub enum ClientError {
         message: String,
     },
     /// The outcome is unknown: what was asked may have been done, may be done shortly, or never.
-    #[error("the outcome of {operation} is unknown after {:.1} s ({last}): read to learn it", after.as_secs_f64())]
+    #[error("the outcome of {operation} is unknown after {:.1} s ({last_error}): read to learn it", after.as_secs_f64())]
     Unknown {
         /// What was asked.
         operation: String,
         /// How long it was tried.
         after: Duration,
         /// What was heard last.
-        last: String,
+        last_error: String,
     },
     /// The deadline passed and nothing was done, though somebody answered.
-    #[error("{operation} was not done within {:.1} s ({last}): try again or give it more time", after.as_secs_f64())]
+    #[error("{operation} was not done within {:.1} s ({last_error}): try again or give it more time", after.as_secs_f64())]
     Timeout {
         /// What was asked.
         operation: String,
         /// How long it was tried.
         after: Duration,
         /// What was heard last.
-        last: String,
+        last_error: String,
     },
     /// The deadline passed and nobody answered.
     #[error(
         "no node answered within {:.1} s ({}): check the endpoints, and that the cluster runs",
-        after.as_secs_f64(), Failures(tried)
+        after.as_secs_f64(), EndpointErrorList(tried)
     )]
     Unreachable {
         /// How long it was tried.
         after: Duration,
         /// The last failure of each endpoint that was tried.
-        tried: Vec<Failure>,
+        tried: Vec<EndpointError>,
     },
     /// A node of another cluster answered.
-    #[error("{endpoint} belongs to another cluster ({said}): name endpoints of the right one")]
+    #[error("{endpoint} belongs to another cluster ({detail}): name endpoints of the right one")]
     WrongCluster {
         /// Who answered.
         endpoint: String,
         /// What it said.
-        said: String,
+        detail: String,
     },
     /// Something that is no Flotilla node answered.
-    #[error("{endpoint} does not answer as a flotilla node ({said}): check the address and port")]
+    #[error("{endpoint} does not answer as a flotilla node ({detail}): check the address and port")]
     NotFlotilla {
         /// Who answered.
         endpoint: String,
         /// What it said.
-        said: String,
+        detail: String,
     },
     /// The environment that the client was started in has stopped.
     #[error("the client was stopped")]
@@ -87,7 +87,7 @@ pub enum ClientError {
 
 /// The kinds of [`ClientError`], for programs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum ErrorKind {
     /// [`ClientError::Invalid`].
     Invalid,
     /// [`ClientError::Refused`].
@@ -110,17 +110,17 @@ pub enum Kind {
 
 impl ClientError {
     /// Which kind of error this is.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::Invalid(_) => Kind::Invalid,
-            Self::Refused { code, .. } => Kind::Refused(*code),
-            Self::Admin { code, .. } => Kind::Admin(*code),
-            Self::Unknown { .. } => Kind::Unknown,
-            Self::Timeout { .. } => Kind::Timeout,
-            Self::Unreachable { .. } => Kind::Unreachable,
-            Self::WrongCluster { .. } => Kind::WrongCluster,
-            Self::NotFlotilla { .. } => Kind::NotFlotilla,
-            Self::Stopped => Kind::Stopped,
+            Self::Invalid(_) => ErrorKind::Invalid,
+            Self::Refused { code, .. } => ErrorKind::Refused(*code),
+            Self::Admin { code, .. } => ErrorKind::Admin(*code),
+            Self::Unknown { .. } => ErrorKind::Unknown,
+            Self::Timeout { .. } => ErrorKind::Timeout,
+            Self::Unreachable { .. } => ErrorKind::Unreachable,
+            Self::WrongCluster { .. } => ErrorKind::WrongCluster,
+            Self::NotFlotilla { .. } => ErrorKind::NotFlotilla,
+            Self::Stopped => ErrorKind::Stopped,
         }
     }
 

@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 
 /// The lanes of one client. How many may be in use at once is decided before one is taken (`shares`).
 #[derive(Default)]
-pub(crate) struct Lanes(Mutex<Known>);
+pub(crate) struct Lanes(Mutex<LanePool>);
 
 #[derive(Default)]
-struct Known {
+struct LanePool {
     /// How many there are. No two shards have one in common: rows of several shards may come together when a dump is restored.
     count: u32,
     /// The free ones of each shard with the number of their last write; the one used last is at the end.
@@ -35,12 +35,12 @@ pub(crate) struct Lane<'a> {
 
 impl Lanes {
     /// A lane to a shard: the free one that was used last, so that a client that writes little leaves few traces.
-    pub fn take(&self, shard: ShardId) -> Lane<'_> {
-        let mut known = self.0.lock();
-        let free = known.free.get_mut(&shard).and_then(Vec::pop);
+    pub fn acquire(&self, shard: ShardId) -> Lane<'_> {
+        let mut pool = self.0.lock();
+        let free = pool.free.get_mut(&shard).and_then(Vec::pop);
         let (id, last) = free.unwrap_or_else(|| {
-            known.count += 1;
-            (known.count - 1, 0)
+            pool.count += 1;
+            (pool.count - 1, 0)
         });
         Lane { lanes: self, shard, id, seq: last + 1 }
     }
@@ -64,9 +64,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lane_has_one_write_at_a_time_and_numbers_grow() {
+    fn lanes_are_exclusive_and_sequence_numbers_increase() {
         let lanes = Lanes::default();
-        let take = |shard| lanes.take(ShardId(shard));
+        let take = |shard| lanes.acquire(ShardId(shard));
         let (first, second) = (take(7), take(7));
         assert_eq!(((first.id, first.seq), (second.id, second.seq)), ((0, 1), (1, 1)));
         drop(second);
@@ -74,8 +74,8 @@ mod tests {
         assert_eq!((third.id, third.seq), (1, 2));
         drop(first);
         drop(third);
-        let again = take(7);
-        assert_eq!((again.id, again.seq), (1, 3), "the one used last");
+        let reused = take(7);
+        assert_eq!((reused.id, reused.seq), (1, 3), "the one used last");
         assert_eq!((take(7).id, take(8).id), (0, 2), "no two shards have one in common");
     }
 }

@@ -67,60 +67,60 @@
 //! # What is where
 //!
 //! * `client`: the operations. `scan`, `batch`, `admin`, `status`: the larger ones.
-//! * `drive` and `trip`: one call's way through the cluster; `verdict` reads answers for them.
-//! * `pipe` and `flight`: the one stream of operations to each node. `links`: all connections.
-//! * `topology` and `watch`: what is known of the cluster, and keeping it fresh. `successor`: who took over
+//! * `call` and `retry`: one call's way through the cluster; `decision` reads answers for them.
+//! * `stream` and `inflight`: the one stream of operations to each node. `connections`: all connections.
+//! * `topology` and `watch`: what is known of the cluster, and keeping it fresh. `failover`: who took over
 //!   from a silent leader.
-//! * `shares`: what calls wait for. `lanes` and `clock`: what makes a write's id.
+//! * `limits`: what calls wait for. `lanes` and `clock`: what makes a write's id.
 //!
 //! Absent: transactions over several shards, caching of values, and TLS.
 
 mod admin;
 mod batch;
-mod check;
+mod call;
 mod client;
 mod clock;
 mod command;
+mod connections;
+mod context;
 mod controller;
-mod drive;
+mod decision;
+mod endpoint_error;
 mod error;
-mod failure;
-mod flight;
+mod failover;
+mod inflight;
 mod lanes;
-mod links;
-mod named;
+mod limits;
+mod lock;
 mod options;
-mod pipe;
+mod retry;
 mod scan;
-mod shared;
-mod shares;
 mod status;
-mod successor;
+mod stream;
 mod topology;
-mod trip;
+mod validate;
 mod values;
-mod verdict;
 mod watch;
 
-pub use admin::{Admin, AdminDone, Configs, LockGrant};
+pub use admin::{Admin, AdminResult, ConfigQueryResult, LockGrant};
 pub use batch::{Batch, BatchResult, OpResult};
 pub use client::Client;
-pub use error::{ClientError, Kind};
-pub use failure::{Failure, FailureKind};
+pub use endpoint_error::{EndpointError, EndpointErrorKind};
+pub use error::{ClientError, ErrorKind};
 pub use flotilla_env::Environment;
 pub use flotilla_proto as proto;
 pub use flotilla_proto::ctrl_v1::{
-    ClusterSettings, Code as AdminCode, Directory, GroupRecord, GroupState, Move, NewGroup, NodeRecord,
+    ClusterSettings, Code as AdminCode, GroupRecord, GroupState, Move, NewGroup, NodeRecord, Registry,
     Replica,
 };
 pub use flotilla_proto::kv_v1::{Code, Op};
 pub use flotilla_types::{Bytes, ClusterId, GroupId, ShardConfig, ShardId};
-pub use named::{LockManner, Locked};
+pub use lock::{LockError, LockOptions};
 pub use options::{ClientOptions, IN_FLIGHT_MAX, LANES_MAX};
 pub use scan::{Scan, ScanOptions, ScanRange};
 pub use status::{ClusterStatus, Digest, NodeStatus, ReplicaDigest};
-pub use topology::View;
-pub use values::{Cas, Expected, Read, Versioned, Written};
+pub use topology::TopologyView;
+pub use values::{CasResult, Expected, ReadResult, VersionedValue, WriteResult};
 
 /// The backoff between attempts. It starts low, because most retries follow a leader change that is already
 /// over.

@@ -66,20 +66,20 @@ impl ClientOptions {
     }
 
     /// Checks every field; gives the endpoints as bare `host:port`.
-    pub(crate) fn check(&self) -> Result<Vec<String>, ClientError> {
+    pub(crate) fn validate(&self) -> Result<Vec<String>, ClientError> {
         if self.endpoints.is_empty() {
             return Err(ClientError::Invalid("no endpoints: name at least one node as host:port".into()));
         }
-        bounded("lanes", self.lanes, LANES_MAX)?;
-        bounded("max_in_flight", self.max_in_flight, IN_FLIGHT_MAX)?;
+        check_range("lanes", self.lanes, LANES_MAX)?;
+        check_range("max_in_flight", self.max_in_flight, IN_FLIGHT_MAX)?;
         if self.timeout.is_zero() {
             return Err(ClientError::Invalid("timeout is 0: give a call some time, e.g. 10 s".into()));
         }
-        self.endpoints.iter().map(|endpoint| host_port(endpoint)).collect()
+        self.endpoints.iter().map(|endpoint| parse_endpoint(endpoint)).collect()
     }
 }
 
-fn bounded(name: &str, value: usize, max: usize) -> Result<(), ClientError> {
+fn check_range(name: &str, value: usize, max: usize) -> Result<(), ClientError> {
     if (1..=max).contains(&value) {
         return Ok(());
     }
@@ -87,8 +87,8 @@ fn bounded(name: &str, value: usize, max: usize) -> Result<(), ClientError> {
 }
 
 /// `host:port`, also if it was written as `http://host:port/`.
-fn host_port(endpoint: &str) -> Result<String, ClientError> {
-    let invalid = |why: &str| ClientError::Invalid(format!("endpoint {endpoint:?} {why}"));
+fn parse_endpoint(endpoint: &str) -> Result<String, ClientError> {
+    let invalid = |reason: &str| ClientError::Invalid(format!("endpoint {endpoint:?} {reason}"));
     let bare = endpoint.trim();
     if bare.starts_with("https://") {
         return Err(invalid("asks for TLS, which is not supported: write host:port"));
@@ -108,21 +108,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_host_and_port() {
-        assert_eq!(host_port(" http://a.b:7101/ ").unwrap(), "a.b:7101");
-        assert_eq!(host_port("[::1]:80").unwrap(), "[::1]:80");
+    fn endpoint_must_be_host_and_port() {
+        assert_eq!(parse_endpoint(" http://a.b:7101/ ").unwrap(), "a.b:7101");
+        assert_eq!(parse_endpoint("[::1]:80").unwrap(), "[::1]:80");
         for bad in ["", "a", "a:", ":1", "a:0", "a:70000", "https://a:1", "a b:1", "x/y:1"] {
-            assert!(host_port(bad).is_err(), "{bad}");
+            assert!(parse_endpoint(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn bounds_are_checked() {
+    fn out_of_range_options_are_rejected() {
         let good = ClientOptions::new(["a:1"]);
-        assert!(good.check().is_ok());
-        assert!(good.clone().lanes(0).check().is_err());
-        assert!(good.clone().max_in_flight(IN_FLIGHT_MAX + 1).check().is_err());
-        assert!(good.timeout(Duration::ZERO).check().is_err());
-        assert!(ClientOptions::default().check().is_err());
+        assert!(good.validate().is_ok());
+        assert!(good.clone().lanes(0).validate().is_err());
+        assert!(good.clone().max_in_flight(IN_FLIGHT_MAX + 1).validate().is_err());
+        assert!(good.timeout(Duration::ZERO).validate().is_err());
+        assert!(ClientOptions::default().validate().is_err());
     }
 }

@@ -13,19 +13,19 @@ use flotilla_types::{Bytes, ShardId};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
-use crate::check::check_key;
+use crate::call::{Request, call_with_retry};
 use crate::client::Client;
-use crate::drive::{Exchange, drive};
+use crate::context::ClientContext;
+use crate::decision::{RetryDecision, classify_reply};
+use crate::endpoint_error::EndpointError;
 use crate::error::ClientError;
-use crate::failure::Failure;
-use crate::shared::Shared;
-use crate::successor::rpc_to_leader;
-use crate::trip::Target;
-use crate::values::Versioned;
-use crate::verdict::{Verdict, of_reply};
+use crate::failover::rpc_to_leader;
+use crate::retry::Target;
+use crate::validate::validate_key;
+use crate::values::VersionedValue;
 
 /// How many shards are read at once.
-const READS_MAX: usize = 32;
+const CONCURRENT_READS_MAX: usize = 32;
 /// A shard is asked for at least so many rows at a time.
 const SHARD_ROWS_MIN: usize = 16;
 /// A page ends with the row that makes it so long: it has to come within one timeout, and to fit into memory.
@@ -71,20 +71,20 @@ pub struct Scan {
     range: ScanRange,
     options: ScanOptions,
     /// How many rows may still be given out.
-    left: usize,
-    feeds: Vec<Feed>,
+    remaining: usize,
+    buffers: Vec<ShardBuffer>,
     /// The first row of each feed that has any.
     heads: BinaryHeap<Reverse<(Bytes, usize)>>,
     /// The next page, as far as it has come. It stays here when a call fails or is given up.
-    page: Vec<(Bytes, Versioned)>,
+    page: Vec<(Bytes, VersionedValue)>,
     page_bytes: usize,
 }
 
 /// One shard's rows.
 #[derive(Debug)]
-struct Feed {
+struct ShardBuffer {
     shard: ShardId,
-    rows: VecDeque<(Bytes, Versioned)>,
+    rows: VecDeque<(Bytes, VersionedValue)>,
     /// Where its next page starts; empty: at the beginning.
     cursor: Bytes,
     exhausted: bool,
@@ -92,8 +92,8 @@ struct Feed {
 
 impl Scan {
     pub(crate) fn new(client: Client, range: ScanRange, options: ScanOptions) -> Self {
-        let shards = client.directory().shards;
-        let feed = |shard| Feed {
+        let shards = client.registry().shards;
+        let buffer = |shard| ShardBuffer {
             shard: ShardId(shard),
             rows: VecDeque::new(),
             cursor: Bytes::new(),
@@ -103,8 +103,8 @@ impl Scan {
             client,
             range,
             options,
-            left: options.limit.unwrap_or(usize::MAX),
-            feeds: (0..shards).map(feed).collect(),
+            remaining: options.limit.unwrap_or(usize::MAX),
+            buffers: (0..shards).map(buffer).collect(),
             heads: BinaryHeap::new(),
             page: Vec::new(),
             page_bytes: 0,
@@ -113,11 +113,11 @@ impl Scan {
 
     /// The next page: its keys follow those of the page before. None: there are no more. The client's timeout holds for
     /// each page; after an error, or when the call was dropped, the same page can be asked for again.
-    pub async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, Versioned)>>, ClientError> {
-        self.check()?;
+    pub async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, VersionedValue)>>, ClientError> {
+        self.validate()?;
         let deadline = self.client.deadline();
-        while self.has_room() {
-            if self.feeds.iter().any(Feed::is_hungry) {
+        while self.page_has_capacity() {
+            if self.buffers.iter().any(ShardBuffer::needs_refill) {
                 self.refill(deadline).await?;
             }
             if !self.merge() {
@@ -125,12 +125,12 @@ impl Scan {
             }
         }
         let page = std::mem::take(&mut self.page);
-        self.left -= page.len();
+        self.remaining -= page.len();
         self.page_bytes = 0;
         Ok((!page.is_empty()).then_some(page))
     }
 
-    fn check(&self) -> Result<(), ClientError> {
+    fn validate(&self) -> Result<(), ClientError> {
         if !(1..=SCAN_ROWS_MAX).contains(&self.options.page) {
             let page = self.options.page;
             return Err(ClientError::Invalid(format!(
@@ -142,23 +142,23 @@ impl Scan {
             ScanRange::Prefix(prefix) => [prefix.clone(), Bytes::new()],
             ScanRange::Range { start, end } => [start.clone(), end.clone()],
         };
-        bounds.iter().filter(|bound| !bound.is_empty()).try_for_each(|bound| check_key(bound))
+        bounds.iter().filter(|bound| !bound.is_empty()).try_for_each(|bound| validate_key(bound))
     }
 
-    fn has_room(&self) -> bool {
-        self.page.len() < self.options.page.min(self.left) && self.page_bytes < PAGE_BYTES
+    fn page_has_capacity(&self) -> bool {
+        self.page.len() < self.options.page.min(self.remaining) && self.page_bytes < PAGE_BYTES
     }
 
     /// Moves rows into the page, smallest key first, until it is full or a shard must be read first; `false` at the end.
     fn merge(&mut self) -> bool {
-        while self.has_room() {
+        while self.page_has_capacity() {
             let Some(Reverse((_, index))) = self.heads.pop() else { return false };
-            let feed = &mut self.feeds[index];
-            self.page_bytes += feed.rows.front().map_or(0, size);
-            self.page.extend(feed.rows.pop_front());
-            match feed.rows.front() {
+            let buffer = &mut self.buffers[index];
+            self.page_bytes += buffer.rows.front().map_or(0, row_bytes);
+            self.page.extend(buffer.rows.pop_front());
+            match buffer.rows.front() {
                 Some((key, _)) => self.heads.push(Reverse((key.clone(), index))),
-                None if feed.exhausted => {}
+                None if buffer.exhausted => {}
                 // Its next key may be the smallest of all.
                 None => return true,
             }
@@ -168,57 +168,58 @@ impl Scan {
 
     /// Reads on in every shard that has run out, or is about to.
     async fn refill(&mut self, deadline: Instant) -> Result<(), ClientError> {
-        let rows = (self.options.page.min(self.left) * 2 / self.feeds.len().max(1)).max(SHARD_ROWS_MIN);
+        let rows =
+            (self.options.page.min(self.remaining) * 2 / self.buffers.len().max(1)).max(SHARD_ROWS_MIN);
         let rows = rows.min(self.options.page);
-        let low = |feed: &Feed| {
-            let is_short = || feed.rows.iter().map(size).sum::<usize>() <= SCAN_BYTES_MAX / 4;
-            !feed.exhausted && feed.rows.len() <= rows / 4 && is_short()
+        let is_low = |buffer: &ShardBuffer| {
+            let is_short = || buffer.rows.iter().map(row_bytes).sum::<usize>() <= SCAN_BYTES_MAX / 4;
+            !buffer.exhausted && buffer.rows.len() <= rows / 4 && is_short()
         };
-        let due: Vec<usize> = (0..self.feeds.len()).filter(|index| low(&self.feeds[*index])).collect();
+        let due: Vec<usize> = (0..self.buffers.len()).filter(|index| is_low(&self.buffers[*index])).collect();
         let this = &*self;
         let pages = due.into_iter().map(|index| async move {
-            let page = this.read_on(&this.feeds[index], rows, deadline).await?;
+            let page = this.fetch_page(&this.buffers[index], rows, deadline).await?;
             Ok::<_, ClientError>((index, page))
         });
         // Nothing is taken over unless everything came, so that an error leaves the scan where it was.
-        let pages: Vec<_> = stream::iter(pages).buffer_unordered(READS_MAX).try_collect().await?;
+        let pages: Vec<_> = stream::iter(pages).buffer_unordered(CONCURRENT_READS_MAX).try_collect().await?;
         for (index, (rows, cursor)) in pages {
-            self.take(index, rows, cursor);
+            self.store_page(index, rows, cursor);
         }
         Ok(())
     }
 
-    fn take(&mut self, index: usize, rows: Vec<(Bytes, Versioned)>, cursor: Bytes) {
-        let feed = &mut self.feeds[index];
-        if let (true, Some((key, _))) = (feed.rows.is_empty(), rows.first()) {
+    fn store_page(&mut self, index: usize, rows: Vec<(Bytes, VersionedValue)>, cursor: Bytes) {
+        let buffer = &mut self.buffers[index];
+        if let (true, Some((key, _))) = (buffer.rows.is_empty(), rows.first()) {
             self.heads.push(Reverse((key.clone(), index)));
         }
-        feed.rows.extend(rows);
-        feed.exhausted = cursor.is_empty();
-        feed.cursor = cursor;
+        buffer.rows.extend(rows);
+        buffer.exhausted = cursor.is_empty();
+        buffer.cursor = cursor;
     }
 
     /// A shard's next rows and the cursor behind them; no rows only at the shard's end.
-    async fn read_on(
+    async fn fetch_page(
         &self,
-        feed: &Feed,
+        buffer: &ShardBuffer,
         rows: usize,
         deadline: Instant,
-    ) -> Result<(Vec<(Bytes, Versioned)>, Bytes), ClientError> {
-        let share = self.client.share(feed.shard);
-        let _place = self.client.enter(&share, deadline).await?;
-        let mut page = Page { request: self.request(feed, rows), shard: feed.shard };
+    ) -> Result<(Vec<(Bytes, VersionedValue)>, Bytes), ClientError> {
+        let limits = self.client.group_limits(buffer.shard);
+        let _permit = self.client.acquire_call_permit(&limits, deadline).await?;
+        let mut page = ScanPageCall { request: self.request(buffer, rows), shard: buffer.shard };
         loop {
-            let manner = self.client.manner(feed.shard, deadline);
-            let (gid, answer) = drive(self.client.shared(), &page, manner).await?;
-            if !answer.rows.is_empty() || answer.cursor.is_empty() {
-                return Ok((rows_of(gid, answer.config, answer.rows), answer.cursor));
+            let options = self.client.call_options(buffer.shard, deadline);
+            let (gid, response) = call_with_retry(self.client.context(), &page, options).await?;
+            if !response.rows.is_empty() || response.cursor.is_empty() {
+                return Ok((to_versioned_rows(gid, response.config, response.rows), response.cursor));
             }
-            page.request.cursor = answer.cursor;
+            page.request.cursor = response.cursor;
         }
     }
 
-    fn request(&self, feed: &Feed, rows: usize) -> ScanRequest {
+    fn request(&self, buffer: &ShardBuffer, rows: usize) -> ScanRequest {
         let (prefix, start, end) = match self.range.clone() {
             ScanRange::All => Default::default(),
             ScanRange::Prefix(prefix) => (prefix, Bytes::new(), Bytes::new()),
@@ -226,67 +227,72 @@ impl Scan {
         };
         ScanRequest {
             gid: 0,
-            shard: feed.shard.get(),
+            shard: buffer.shard.get(),
             prefix,
             start,
             end,
             limit: u32::try_from(rows).unwrap_or(u32::MAX),
             keys_only: self.options.keys_only,
-            cursor: feed.cursor.clone(),
+            cursor: buffer.cursor.clone(),
             consistency: Consistency::Linearizable.into(),
             timeout_ms: 0,
         }
     }
 }
 
-impl Feed {
+impl ShardBuffer {
     /// Nothing is known of its next key.
-    fn is_hungry(&self) -> bool {
+    fn needs_refill(&self) -> bool {
         self.rows.is_empty() && !self.exhausted
     }
 }
 
-fn size((key, found): &(Bytes, Versioned)) -> usize {
+fn row_bytes((key, found): &(Bytes, VersionedValue)) -> usize {
     key.len() + found.value.len()
 }
 
-fn rows_of(gid: u64, config: u64, rows: Vec<flotilla_proto::kv_v1::ScanRow>) -> Vec<(Bytes, Versioned)> {
+fn to_versioned_rows(
+    gid: u64,
+    config: u64,
+    rows: Vec<flotilla_proto::kv_v1::ScanRow>,
+) -> Vec<(Bytes, VersionedValue)> {
     let versioned = |row: flotilla_proto::kv_v1::ScanRow| {
-        (row.key, Versioned { value: row.value, version: row.version, config, gid })
+        (row.key, VersionedValue { value: row.value, version: row.version, config, gid })
     };
     rows.into_iter().map(versioned).collect()
 }
 
 /// One page of one shard, as an exchange.
-struct Page {
+struct ScanPageCall {
     shard: ShardId,
     request: ScanRequest,
 }
 
-impl Exchange for Page {
+impl Request for ScanPageCall {
     /// The group that answered, too.
-    type Answer = (u64, ScanResponse);
+    type Response = (u64, ScanResponse);
 
     fn describe(&self) -> String {
         format!("the scan of shard {}", self.shard)
     }
 
-    async fn attempt(&self, shared: &Shared, target: &Target) -> Verdict<(u64, ScanResponse)> {
-        match self.ask(shared, target).await {
-            Err(failure) => Verdict::Failed(failure),
-            Ok(mut answer) => match answer.refusal.take().map(of_reply) {
-                None => Verdict::Done((target.gid, answer)),
-                Some(refusal) => refusal.without_answer(),
+    async fn attempt(&self, context: &ClientContext, target: &Target) -> RetryDecision<(u64, ScanResponse)> {
+        match self.send(context, target).await {
+            Err(failure) => RetryDecision::Failed(failure),
+            Ok(mut response) => match response.refusal.take().map(classify_reply) {
+                None => RetryDecision::Done((target.gid, response)),
+                Some(refusal) => refusal.cast_refusal(),
             },
         }
     }
 }
 
-impl Page {
-    async fn ask(&self, shared: &Shared, target: &Target) -> Result<ScanResponse, Failure> {
-        let mut client = shared.links.kv(&target.address)?;
-        let timeout_ms = target.server_ms(Instant::now());
+impl ScanPageCall {
+    async fn send(&self, context: &ClientContext, target: &Target) -> Result<ScanResponse, EndpointError> {
+        let mut client = context.connections.kv(&target.address)?;
+        let timeout_ms = target.server_timeout_ms(Instant::now());
         let request = ScanRequest { gid: target.gid, timeout_ms, ..self.request.clone() };
-        rpc_to_leader(shared, target, client.scan(shared.links.request(request, target.budget()))).await
+        rpc_to_leader(context, target, client.scan(context.connections.request(request, target.remaining())))
+            .await
     }
 }

@@ -3,23 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{Directory, ShardConfig};
+use flotilla_proto::ctrl_v1::{Registry, ShardConfig};
 use flotilla_proto::kv_v1::{GetDigestRequest, GetStatusRequest, GetStatusResponse};
 use flotilla_types::ClusterId;
 use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 
+use crate::call::rpc;
 use crate::client::Client;
+use crate::context::ClientContext;
 use crate::controller;
-use crate::drive::rpc;
-use crate::failure::Failure;
-use crate::shared::Shared;
-use crate::trip::Target;
+use crate::endpoint_error::EndpointError;
+use crate::retry::Target;
 
 /// How many nodes are asked at once.
-const NODES_AT_ONCE: usize = 64;
+const CONCURRENT_NODES_MAX: usize = 64;
 /// How long one node may take; the client's timeout, if that is less.
-const NODE: Duration = Duration::from_secs(3);
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The whole cluster, as its nodes describe it.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub struct ClusterStatus {
     /// The newest configuration.
     pub config: Arc<ShardConfig>,
     /// The newest directory.
-    pub directory: Arc<Directory>,
+    pub registry: Arc<Registry>,
     /// Every node of the directory, by id.
     pub nodes: Vec<NodeStatus>,
 }
@@ -44,7 +44,7 @@ pub struct NodeStatus {
     /// Its failure domain.
     pub zone: String,
     /// What it said, or why it did not.
-    pub answer: Result<GetStatusResponse, Failure>,
+    pub response: Result<GetStatusResponse, EndpointError>,
 }
 
 /// The digest of one replica.
@@ -53,7 +53,7 @@ pub struct ReplicaDigest {
     /// The replica's node.
     pub node: u64,
     /// What it said, or why it did not.
-    pub answer: Result<Digest, Failure>,
+    pub response: Result<Digest, EndpointError>,
 }
 
 /// A digest of a replica's rows.
@@ -67,46 +67,54 @@ pub struct Digest {
     pub digest: u64,
 }
 
-pub(crate) async fn of_cluster(client: &Client) -> ClusterStatus {
-    let shared = client.shared();
-    let until = Instant::now() + client.timeout().min(NODE);
+pub(crate) async fn cluster_status(client: &Client) -> ClusterStatus {
+    let context = client.context();
+    let deadline = Instant::now() + client.timeout().min(NODE_TIMEOUT);
     // Without a leader the last known directory has to do.
-    if controller::learn(shared, false, until).await.is_err() {
-        drop(controller::learn(shared, true, Instant::now() + client.timeout().min(NODE)).await);
+    if controller::refresh_topology(context, false, deadline).await.is_err() {
+        drop(
+            controller::refresh_topology(context, true, Instant::now() + client.timeout().min(NODE_TIMEOUT))
+                .await,
+        );
     }
-    let view = shared.topology.view();
-    let until = Instant::now() + client.timeout().min(NODE);
-    let nodes = view.directory.nodes.clone().into_iter().map(|record| async move {
-        let target = Target { gid: 0, address: record.address.as_str().into(), until, again: false };
-        let answer = node(shared, &target).await;
-        NodeStatus { node: record.node, address: record.address, zone: record.zone, answer }
+    let view = context.topology.view();
+    let deadline = Instant::now() + client.timeout().min(NODE_TIMEOUT);
+    let nodes = view.registry.nodes.clone().into_iter().map(|record| async move {
+        let target =
+            Target { gid: 0, address: record.address.as_str().into(), deadline, maybe_duplicate: false };
+        let response = fetch_node_status(context, &target).await;
+        NodeStatus { node: record.node, address: record.address, zone: record.zone, response }
     });
-    let nodes = stream::iter(nodes).buffered(NODES_AT_ONCE).collect().await;
-    ClusterStatus { cluster: client.cluster(), config: view.config, directory: view.directory, nodes }
+    let nodes = stream::iter(nodes).buffered(CONCURRENT_NODES_MAX).collect().await;
+    ClusterStatus { cluster: client.cluster(), config: view.config, registry: view.registry, nodes }
 }
 
-async fn node(shared: &Shared, target: &Target) -> Result<GetStatusResponse, Failure> {
-    let request = shared.links.request(GetStatusRequest { gid: None }, target.budget());
-    rpc(target, shared.links.kv(&target.address)?.get_status(request)).await
+async fn fetch_node_status(
+    context: &ClientContext,
+    target: &Target,
+) -> Result<GetStatusResponse, EndpointError> {
+    let request = context.connections.request(GetStatusRequest { gid: None }, target.remaining());
+    rpc(target, context.connections.kv(&target.address)?.get_status(request)).await
 }
 
 pub(crate) async fn digests(client: &Client, gid: u64) -> Vec<ReplicaDigest> {
-    let shared = client.shared();
-    let view = shared.topology.view();
-    let until = client.deadline();
-    let replicas = view.directory.group(gid).map(|group| group.replicas.clone()).unwrap_or_default();
-    let asked = replicas.into_iter().map(|replica| {
+    let context = client.context();
+    let view = context.topology.view();
+    let deadline = client.deadline();
+    let replicas = view.registry.group(gid).map(|group| group.replicas.clone()).unwrap_or_default();
+    let requests = replicas.into_iter().map(|replica| {
         let address = view.address(replica.node).unwrap_or_default();
         async move {
-            let answer = digest(shared, &Target { gid, address, until, again: false }).await;
-            ReplicaDigest { node: replica.node, answer }
+            let response =
+                fetch_digest(context, &Target { gid, address, deadline, maybe_duplicate: false }).await;
+            ReplicaDigest { node: replica.node, response }
         }
     });
-    stream::iter(asked).buffered(NODES_AT_ONCE).collect().await
+    stream::iter(requests).buffered(CONCURRENT_NODES_MAX).collect().await
 }
 
-async fn digest(shared: &Shared, target: &Target) -> Result<Digest, Failure> {
-    let request = shared.links.request(GetDigestRequest { gid: target.gid }, target.budget());
-    let answer = rpc(target, shared.links.kv(&target.address)?.get_digest(request)).await?;
-    Ok(Digest { found: answer.found, applied: answer.applied, digest: answer.digest })
+async fn fetch_digest(context: &ClientContext, target: &Target) -> Result<Digest, EndpointError> {
+    let request = context.connections.request(GetDigestRequest { gid: target.gid }, target.remaining());
+    let response = rpc(target, context.connections.kv(&target.address)?.get_digest(request)).await?;
+    Ok(Digest { found: response.found, applied: response.applied, digest: response.digest })
 }

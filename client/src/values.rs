@@ -5,7 +5,7 @@ use flotilla_types::Bytes;
 
 /// A value that was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Versioned {
+pub struct VersionedValue {
     /// The value; empty where only keys were asked for.
     pub value: Bytes,
     /// The key's version: its shard's write counter at its last write. Only grows.
@@ -18,7 +18,7 @@ pub struct Versioned {
 
 /// What a read saw, also where there was nothing to see.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Read {
+pub struct ReadResult {
     /// The value; none: there is no such key.
     pub value: Option<Bytes>,
     /// The key's version; for an absent key the shard's write counter.
@@ -31,7 +31,7 @@ pub struct Read {
 
 /// A write that was done.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Written {
+pub struct WriteResult {
     /// The key's version after the write.
     pub version: u64,
     /// The last configuration at which the answering group owned the shard.
@@ -53,9 +53,9 @@ pub enum Expected {
 
 /// What became of a compare-and-set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Cas {
+pub enum CasResult {
     /// The key was as expected, and was written.
-    Done(Written),
+    Done(WriteResult),
     /// The key was not as expected; nothing was written.
     Failed {
         /// The key's present version; for an absent key the shard's write counter.
@@ -63,25 +63,25 @@ pub enum Cas {
     },
 }
 
-impl From<&Reply> for Written {
+impl From<&Reply> for WriteResult {
     fn from(reply: &Reply) -> Self {
         Self { version: reply.version, config: reply.config, gid: reply.gid }
     }
 }
 
-impl From<Reply> for Read {
+impl From<Reply> for ReadResult {
     fn from(reply: Reply) -> Self {
-        let there = reply.code() == Code::Ok;
-        let value = there.then(|| reply.value.unwrap_or_default());
+        let exists = reply.code() == Code::Ok;
+        let value = exists.then(|| reply.value.unwrap_or_default());
         Self { value, version: reply.version, config: reply.config, gid: reply.gid }
     }
 }
 
-impl Read {
+impl ReadResult {
     /// The value with its version, if there is one.
-    pub fn versioned(self) -> Option<Versioned> {
+    pub fn versioned(self) -> Option<VersionedValue> {
         let Self { value, version, config, gid } = self;
-        value.map(|value| Versioned { value, version, config, gid })
+        value.map(|value| VersionedValue { value, version, config, gid })
     }
 }
 

@@ -10,89 +10,98 @@ use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
 use crate::BACKOFF;
+use crate::context::ClientContext;
 use crate::controller;
-use crate::failure::{Failure, FailureKind};
-use crate::shared::Shared;
+use crate::endpoint_error::{EndpointError, EndpointErrorKind};
 
 /// How long opening a stream may take.
-const OPEN: Duration = Duration::from_secs(2);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long one question may take.
-const ASK: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Calls may cry for news as often as they like; this is the least time between two questions.
-const CALM: Duration = Duration::from_millis(50);
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Between two streams, and so between two questions while no stream comes about.
-const POLL: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs until the client is dropped.
-pub(crate) async fn keep_fresh(shared: Shared) {
+pub(crate) async fn watch_topology(context: ClientContext) {
     let mut backoff = BACKOFF;
     // Many clients spread over the controllers.
-    let first = usize::try_from(shared.env.random.below(64)).unwrap_or(0);
+    let first = usize::try_from(context.env.random.below(64)).unwrap_or(0);
     for turn in first.. {
-        let candidates = shared.topology.candidates(0);
+        let candidates = context.topology.candidates(0);
         let address = candidates[turn % candidates.len()].clone();
-        let began = Instant::now();
-        if let Err(failure) = follow(&shared, &address).await {
+        let started = Instant::now();
+        if let Err(failure) = read_stream(&context, &address).await {
             tracing::debug!(%failure, "configuration stream ended");
         }
-        if began.elapsed() > OPEN {
+        if started.elapsed() > OPEN_TIMEOUT {
             backoff = BACKOFF;
         }
-        ask(&shared).await;
-        let pause = POLL + backoff.next_delay(&*shared.env.random);
+        refresh(&context).await;
+        let delay = RECONNECT_DELAY + backoff.next_delay(&*context.env.random);
         // A cry for news ends the wait.
-        let _ = timeout(pause, shared.topology.stale.notified()).await;
+        let _ = timeout(delay, context.topology.refresh_needed.notified()).await;
     }
 }
 
 /// Reads one stream to its end.
-async fn follow(shared: &Shared, address: &str) -> Result<(), Failure> {
-    let mut stream = open(shared, address).await?;
-    let broken = |status: Status| Failure::from_status(address, &status);
+async fn read_stream(context: &ClientContext, address: &str) -> Result<(), EndpointError> {
+    let mut stream = open(context, address).await?;
+    let broken = |status: Status| EndpointError::from_status(address, &status);
     let pushed = async {
         while let Some(message) = stream.message().await.map_err(broken)? {
-            take(shared, message, address)?;
+            apply_update(context, message, address)?;
         }
         Ok(())
     };
     // Beside it: a controller that does not answer must not hold up what another one pushes.
-    let asked = async {
+    let refresh_loop = async {
         loop {
-            shared.topology.stale.notified().await;
-            ask(shared).await;
-            tokio::time::sleep(CALM).await;
+            context.topology.refresh_needed.notified().await;
+            refresh(context).await;
+            tokio::time::sleep(REFRESH_INTERVAL_MIN).await;
         }
     };
     tokio::select! {
         biased;
-        ended = pushed => ended,
-        never = asked => never,
+        result = pushed => result,
+        never = refresh_loop => never,
     }
 }
 
-async fn open(shared: &Shared, address: &str) -> Result<Streaming<WatchConfigResponse>, Failure> {
-    let view = shared.topology.view();
-    let have = WatchConfigRequest { config: view.config.num, revision: view.directory.revision };
-    let mut client = shared.links.ctrl(address)?;
-    let opening = client.watch_config(shared.links.endless(have));
-    match timeout(OPEN, opening).await {
+async fn open(
+    context: &ClientContext,
+    address: &str,
+) -> Result<Streaming<WatchConfigResponse>, EndpointError> {
+    let view = context.topology.view();
+    let request = WatchConfigRequest { config: view.config.num, revision: view.registry.revision };
+    let mut client = context.connections.ctrl(address)?;
+    let opening = client.watch_config(context.connections.streaming_request(request));
+    match timeout(OPEN_TIMEOUT, opening).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(Failure::from_status(address, &status)),
-        Err(_) => Err(Failure::sent(address, FailureKind::TimedOut, "no answer in time")),
+        Ok(Err(status)) => Err(EndpointError::from_status(address, &status)),
+        Err(_) => Err(EndpointError::sent(address, EndpointErrorKind::TimedOut, "no answer in time")),
     }
 }
 
-fn take(shared: &Shared, message: WatchConfigResponse, address: &str) -> Result<(), Failure> {
-    let WatchConfigResponse { config, directory } = message;
-    let answer = QueryResponse { config, directory, ..QueryResponse::default() };
-    shared.learn(&answer).map_err(|said| Failure::unsent(address, FailureKind::WrongCluster, said))
+fn apply_update(
+    context: &ClientContext,
+    message: WatchConfigResponse,
+    address: &str,
+) -> Result<(), EndpointError> {
+    let WatchConfigResponse { config, registry } = message;
+    let response = QueryResponse { config, registry, ..QueryResponse::default() };
+    context
+        .update_topology(&response)
+        .map_err(|detail| EndpointError::unsent(address, EndpointErrorKind::WrongCluster, detail))
 }
 
 /// Asks the leader; while there is none, anybody.
-async fn ask(shared: &Shared) {
-    let latest = controller::learn(shared, false, Instant::now() + ASK).await;
+async fn refresh(context: &ClientContext) {
+    let latest = controller::refresh_topology(context, false, Instant::now() + QUERY_TIMEOUT).await;
     if latest.is_err() {
         // Then the next round tries again.
-        drop(controller::learn(shared, true, Instant::now() + ASK).await);
+        drop(controller::refresh_topology(context, true, Instant::now() + QUERY_TIMEOUT).await);
     }
 }

@@ -21,7 +21,7 @@ pub enum NodeError {
     Network(#[from] NetworkError),
     /// The controller does not take this node.
     #[error("the controller refused this node: {message}")]
-    Refused {
+    RegistrationRefused {
         /// Its words.
         message: String,
     },
@@ -30,7 +30,7 @@ pub enum NodeError {
         "cluster {cluster} exists already ({address} says so) and node {node} had another disk there: \
          start it without --bootstrap, and it comes back under a new identity"
     )]
-    BornAlready {
+    AlreadyBootstrapped {
         /// The cluster.
         cluster: String,
         /// Who said so.
@@ -39,10 +39,10 @@ pub enum NodeError {
         node: u64,
     },
     /// A file of the node's own cannot be read or written.
-    #[error("cannot {what} {}", path.display())]
+    #[error("cannot {operation} {}", path.display())]
     File {
         /// What was tried.
-        what: &'static str,
+        operation: &'static str,
         /// Which file.
         path: PathBuf,
         /// Why not.
@@ -51,17 +51,17 @@ pub enum NodeError {
     },
     /// The log of all replicas cannot be written any more.
     #[error(
-        "the log cannot be written: {why}; nothing more is promised from this disk until the node is started again: see to the disk, then start it"
+        "the log cannot be written: {reason}; nothing more is promised from this disk until the node is started again: see to the disk, then start it"
     )]
     LogFailed {
         /// What the first write failed on.
-        why: String,
+        reason: String,
     },
     /// Every replica of the node has stopped: its log or its disk cannot be used any more.
-    #[error("every replica of this node has stopped: {why}")]
+    #[error("every replica of this node has stopped: {reason}")]
     ReplicasStopped {
         /// What the last one said.
-        why: String,
+        reason: String,
     },
     /// What stopped the running node.
     #[error(transparent)]

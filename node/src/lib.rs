@@ -45,9 +45,9 @@ mod tests;
 pub use controller::topology::{TopologySnapshot, decode as decode_topology, encode as encode_topology};
 pub use error::{NodeError, error_chain};
 pub use node::Node;
-pub use options::{NodeOptions, OptionsError, Settings};
+pub use options::{NodeOptions, NodeSettings, OptionsError};
 pub use replica::Replicas;
-pub use server::health::BEHIND_MAX;
+pub use server::health::READY_LAG_MAX;
 
 /// The backoff between attempts of a node's background work.
 const BACKOFF: flotilla_env::Backoff =

@@ -10,7 +10,7 @@ use flotilla_env::net::Listener;
 use flotilla_env::process::Process;
 use flotilla_env::{Environment, Spawner};
 use flotilla_proto::kv_v1::GetStatusResponse;
-use flotilla_raft_store::{Disk, RocksDisk, RocksOptions, Store, StoreOptions, Writer};
+use flotilla_raft_store::{Disk, LogWriterMode, RocksDisk, RocksOptions, Store, StoreOptions};
 use flotilla_types::GroupId;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -24,7 +24,7 @@ use self::wiring::Wiring;
 use crate::error::NodeError;
 use crate::options::NodeOptions;
 use crate::replica::Replicas;
-use crate::scheduler::heartbeat::Heartbeat;
+use crate::scheduler::heartbeat::HeartbeatSender;
 use crate::server::status::NodeStatus;
 
 /// How long the heartbeat that announces a shutdown may take.
@@ -33,7 +33,7 @@ const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(200);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Receives the error with which a background task stops the node.
-type Fatal = watch::Sender<Option<Arc<NodeError>>>;
+type FatalErrorSender = watch::Sender<Option<Arc<NodeError>>>;
 
 /// A running node.
 pub struct Node {
@@ -41,15 +41,15 @@ pub struct Node {
     store: Arc<Store>,
     replicas: Replicas,
     status: NodeStatus,
-    heartbeat: Heartbeat,
-    listening: SocketAddr,
+    heartbeat: HeartbeatSender,
+    local_addr: SocketAddr,
     stop_serving: CancellationToken,
-    served: JoinHandle<()>,
+    server_task: JoinHandle<()>,
     fatal: watch::Receiver<Option<Arc<NodeError>>>,
     /// Cancels the node's tasks when the node, or the future that starts it, is dropped.
     _tasks: DropGuard,
     #[cfg(test)]
-    pub(crate) commands: crate::kv::commands::Commands,
+    pub(crate) commands: crate::kv::commands::CommandRouter,
     #[cfg(test)]
     pub(crate) restorer: crate::cloud_migration::restore::Restorer,
 }
@@ -65,7 +65,7 @@ impl Node {
             unsafe_no_fsync: options.settings.unsafe_no_fsync,
             ..RocksOptions::default()
         };
-        Self::start_on(options, env, Arc::new(RocksDisk::new(&rocks)), Writer::Thread)
+        Self::start_on(options, env, Arc::new(RocksDisk::new(&rocks)), LogWriterMode::Thread)
     }
 
     /// Like [`Node::start`], on the given disk. The simulator supplies its own.
@@ -73,29 +73,29 @@ impl Node {
         options: NodeOptions,
         env: Environment,
         disk: Arc<dyn Disk>,
-        writer: Writer,
+        writer: LogWriterMode,
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
-        Box::pin(Self::start_all(options, env, disk, writer))
+        Box::pin(Self::start_inner(options, env, disk, writer))
     }
 
-    async fn start_all(
+    async fn start_inner(
         options: NodeOptions,
         env: Environment,
         disk: Arc<dyn Disk>,
-        writer: Writer,
+        writer_mode: LogWriterMode,
     ) -> Result<Self, NodeError> {
         options.validate()?;
         let listener = env.network.listen(options.listen).await?;
-        let listening = listener.address();
+        let local_addr = listener.address();
         let (dir, cluster, node) = (options.dir.clone(), options.cluster, options.node);
-        let store = Store::open(StoreOptions { disk, writer, dir, cluster, node }, &env)?;
+        let store = Store::open(StoreOptions { disk, writer_mode, dir, cluster, node }, &env)?;
         let spawner = env.spawner.clone();
-        let wiring = Wiring::new(options, env, store.clone(), listening)?;
+        let wiring = Wiring::new(options, env, store.clone(), local_addr)?;
         let (fatal_sender, fatal) = watch::channel(None);
         let stop_serving = spawner.token().child_token();
         // Serve first: nodes that bootstrap together query each other, so a bound port must answer.
         let routes = wiring.services().into_routes(cluster);
-        let served = serve(listener, routes, stop_serving.clone(), fatal_sender.clone());
+        let server_task = serve(listener, routes, stop_serving.clone(), fatal_sender.clone());
         let node = Self {
             _tasks: spawner.token().clone().drop_guard(),
             spawner,
@@ -103,9 +103,9 @@ impl Node {
             replicas: wiring.replicas.clone(),
             status: wiring.status.clone(),
             heartbeat: wiring.heartbeat(),
-            listening,
+            local_addr,
             stop_serving,
-            served,
+            server_task,
             fatal,
             #[cfg(test)]
             commands: wiring.commands(),
@@ -116,7 +116,7 @@ impl Node {
             Ok(()) => Ok(node),
             Err(error) => {
                 // The process must not exit with RocksDB open, or its threads would use freed state.
-                node.stop_all().await;
+                node.stop_inner().await;
                 Err(error)
             }
         }
@@ -124,7 +124,7 @@ impl Node {
 
     /// Returns the address of the gRPC listener, with the port that was actually bound.
     pub fn address(&self) -> SocketAddr {
-        self.listening
+        self.local_addr
     }
 
     /// Resolves when the node cannot continue: the controller rejected it, its listener or its log failed, or
@@ -133,8 +133,8 @@ impl Node {
         let mut fatal = self.fatal.clone();
         let error = tokio::select! {
             error = fatal.wait_for(Option::is_some) => error.ok().and_then(|error| error.clone()),
-            why = self.store.poisoned() => Some(Arc::new(NodeError::LogFailed { why })),
-            why = self.replicas.all_stopped() => Some(Arc::new(NodeError::ReplicasStopped { why })),
+            reason = self.store.poisoned() => Some(Arc::new(NodeError::LogFailed { reason })),
+            reason = self.replicas.wait_all_stopped() => Some(Arc::new(NodeError::ReplicasStopped { reason })),
         };
         error.map_or(Ok(()), |error| Err(NodeError::Fatal(error)))
     }
@@ -145,21 +145,21 @@ impl Node {
     }
 
     /// Returns what `GetStatus` would, without the memory and disk usage that need system calls.
-    pub fn report(&self) -> GetStatusResponse {
+    pub fn status(&self) -> GetStatusResponse {
         self.status.report(None)
     }
 
     /// Returns the applied index of the local replica of `gid` and a digest of its data at that index, or
     /// `None` if there is no such replica or it cannot be read.
     pub fn digest(&self, gid: GroupId) -> Option<(u64, u64)> {
-        let answer = self.status.digest(gid).ok().filter(|answer| answer.found)?;
-        Some((answer.applied, answer.digest))
+        let response = self.status.digest(gid).ok().filter(|response| response.found)?;
+        Some((response.applied, response.digest))
     }
 
     /// Simulates a crash: cancels all tasks without transferring leadership, flushing or draining. The caller
     /// must have disconnected the network and the disk, so that the operations in flight fail.
     pub fn crash(self) -> BoxFuture<'static, ()> {
-        self.served.abort();
+        self.server_task.abort();
         self.stop_serving.cancel();
         self.spawner.token().cancel();
         Box::pin(async move {
@@ -171,10 +171,10 @@ impl Node {
 
     /// Shuts down gracefully: transfers leaderships, lets requests in flight finish, and closes the files.
     pub fn stop(self) -> BoxFuture<'static, ()> {
-        Box::pin(self.stop_all())
+        Box::pin(self.stop_inner())
     }
 
-    async fn stop_all(self) {
+    async fn stop_inner(self) {
         info!(node = %self.status.identity.node, "node stops");
         self.replicas.begin_shutdown();
         // The heartbeat keeps the scheduler from moving leaders to this node while the others leave it.
@@ -183,10 +183,10 @@ impl Node {
         self.replicas.stop().await;
         self.stop_serving.cancel();
         // A watch or a stream may stay open for ever. Acknowledged writes are durable, so cutting it is safe.
-        let mut served = self.served;
-        if timeout(DRAIN_TIMEOUT, &mut served).await.is_err() {
+        let mut server_task = self.server_task;
+        if timeout(DRAIN_TIMEOUT, &mut server_task).await.is_err() {
             info!("connections still open after 3 s are cut");
-            served.abort();
+            server_task.abort();
         }
         self.spawner.stop().await;
         self.store.close();
@@ -197,7 +197,7 @@ fn serve(
     listener: Box<dyn Listener>,
     routes: Routes,
     stop: CancellationToken,
-    fatal: Fatal,
+    fatal: FatalErrorSender,
 ) -> JoinHandle<()> {
     Process::current().spawn(async move {
         if let Err(error) = listener.serve(routes, stop).await {

@@ -34,7 +34,7 @@ pub struct NodeOptions {
     /// Its failure domain; may be empty.
     pub zone: String,
     /// Everything that has a sensible default.
-    pub settings: Settings,
+    pub settings: NodeSettings,
 }
 
 /// How the cluster identifies a running node.
@@ -51,7 +51,7 @@ pub(crate) struct NodeIdentity {
 /// What can be tuned. Times in milliseconds, sizes in bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Settings {
+pub struct NodeSettings {
     /// How often a leader says that it is there; a third as often while all members answer, if `election_max_ms` is at least
     /// 6.5 times this.
     pub heartbeat_ms: u64,
@@ -97,7 +97,7 @@ pub struct Settings {
     pub kv_limits: KvLimits,
 }
 
-impl Default for Settings {
+impl Default for NodeSettings {
     fn default() -> Self {
         Self {
             heartbeat_ms: 100,
@@ -107,7 +107,7 @@ impl Default for Settings {
             snapshot_log_entries: 200_000,
             snapshot_log_bytes: GroupLimits::default().snapshot_log_bytes,
             chunk_bytes: MESSAGE_BYTES_MAX / 4,
-            bulk_bytes_min: GroupLimits::default().bulk_bytes_min,
+            bulk_bytes_min: GroupLimits::default().sideload_bytes_min,
             move_bytes_per_second: 0,
             moves_max: 4,
             snapshot_bytes_per_second: 100 * 1024 * 1024,
@@ -143,7 +143,7 @@ fn check<T: ToString>(field: &'static str, value: T, ok: bool, problem: &str) ->
     }
 }
 
-impl Settings {
+impl NodeSettings {
     /// Checks every value against its limits.
     pub fn validate(&self) -> Result<(), OptionsError> {
         let s = self;
@@ -188,8 +188,8 @@ impl NodeOptions {
     pub fn validate(&self) -> Result<(), OptionsError> {
         check("node id", self.node, self.node.get() >= 1, "must be at least 1")?;
         check("zone", &self.zone, self.zone.len() <= 64, "must be at most 64 bytes")?;
-        let some = !self.controllers.is_empty();
-        check("controllers", "", some, "at least one controller node is needed, as ID=HOST:PORT")?;
+        let non_empty = !self.controllers.is_empty();
+        check("controllers", "", non_empty, "at least one controller node is needed, as ID=HOST:PORT")?;
         let mut ids: Vec<_> = self.controllers.iter().map(|(node, _)| *node).collect();
         ids.sort_unstable();
         ids.dedup();
@@ -215,14 +215,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_valid_and_nonsense_is_named() {
-        assert_eq!(Settings::default().validate(), Ok(()));
-        let wrong = Settings { election_min_ms: 100, ..Settings::default() };
+    fn defaults_are_valid_and_errors_name_the_field() {
+        assert_eq!(NodeSettings::default().validate(), Ok(()));
+        let wrong = NodeSettings { election_min_ms: 100, ..NodeSettings::default() };
         let error = wrong.validate().expect_err("too short");
         assert_eq!(error.field, "election_min_ms");
-        let hasty = Settings { node_lost_after_ms: 7999, ..Settings::default() };
-        assert_eq!(hasty.validate().expect_err("too short").field, "node_lost_after_ms");
-        let never = Settings { node_lost_after_ms: 0, ..Settings::default() };
+        let too_short = NodeSettings { node_lost_after_ms: 7999, ..NodeSettings::default() };
+        assert_eq!(too_short.validate().expect_err("too short").field, "node_lost_after_ms");
+        let never = NodeSettings { node_lost_after_ms: 0, ..NodeSettings::default() };
         assert_eq!(never.validate(), Ok(()));
     }
 }

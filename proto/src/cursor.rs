@@ -11,7 +11,7 @@ const CURSOR_BYTES_MAX: u64 = flotilla_types::limits::KEY_BYTES_MAX as u64 + 64;
 
 /// Where the next page of a shard's scan starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cursor {
+pub struct ScanCursor {
     /// The shard.
     pub shard: u32,
     /// The first key of the next page.
@@ -33,14 +33,14 @@ fn codec() -> impl Options {
     bincode::DefaultOptions::new().with_fixint_encoding().with_limit(CURSOR_BYTES_MAX)
 }
 
-impl Cursor {
+impl ScanCursor {
     /// The cursor's bytes.
     pub fn encode(&self) -> Result<Vec<u8>, CursorError> {
         let body = codec().serialize(self).map_err(|error| CursorError::Damaged(Some(error)))?;
         Ok([&[VERSION], body.as_slice()].concat())
     }
 
-    /// Reads what [`Cursor::encode`] wrote. Safe on any bytes: the limit bounds what is allocated.
+    /// Reads what [`ScanCursor::encode`] wrote. Safe on any bytes: the limit bounds what is allocated.
     pub fn decode(bytes: &[u8]) -> Result<Self, CursorError> {
         let (version, body) = bytes.split_first().ok_or(CursorError::Damaged(None))?;
         if *version != VERSION {
@@ -56,12 +56,12 @@ mod tests {
 
     #[test]
     fn round_trips_and_refuses_foreign_bytes() {
-        let cursor = Cursor { shard: 7, key: vec![0, 255, 9] };
+        let cursor = ScanCursor { shard: 7, key: vec![0, 255, 9] };
         let bytes = cursor.encode().expect("small");
-        assert_eq!(Cursor::decode(&bytes).expect("own bytes"), cursor);
-        assert!(matches!(Cursor::decode(&[9, 9]), Err(CursorError::Version(9))));
-        assert!(Cursor::decode(&[]).is_err() && Cursor::decode(&bytes[..bytes.len() - 1]).is_err());
+        assert_eq!(ScanCursor::decode(&bytes).expect("own bytes"), cursor);
+        assert!(matches!(ScanCursor::decode(&[9, 9]), Err(CursorError::Version(9))));
+        assert!(ScanCursor::decode(&[]).is_err() && ScanCursor::decode(&bytes[..bytes.len() - 1]).is_err());
         let huge = [&[VERSION][..], &7u32.to_le_bytes(), &u64::MAX.to_le_bytes()].concat();
-        assert!(Cursor::decode(&huge).is_err());
+        assert!(ScanCursor::decode(&huge).is_err());
     }
 }

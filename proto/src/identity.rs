@@ -20,7 +20,7 @@ pub const PROTOCOL: u32 = 2;
 ///
 /// # Errors
 /// Returns a message for the sender if the version is not [`PROTOCOL`].
-pub fn refuse_protocol(found: u32) -> Result<(), String> {
+pub fn check_protocol(found: u32) -> Result<(), String> {
     match found.cmp(&PROTOCOL) {
         Ordering::Equal => Ok(()),
         Ordering::Greater => Err(format!(
@@ -33,7 +33,7 @@ pub fn refuse_protocol(found: u32) -> Result<(), String> {
 }
 
 /// A request for this cluster; none: for whichever cluster answers.
-pub fn stamp<T>(message: T, cluster: Option<ClusterId>) -> Request<T> {
+pub fn with_identity<T>(message: T, cluster: Option<ClusterId>) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert(PROTOCOL_METADATA, MetadataValue::from(PROTOCOL));
     if let Some(cluster) = cluster {
@@ -48,10 +48,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_protocol_is_refused_with_the_next_step() {
-        assert!(refuse_protocol(PROTOCOL - 1).is_err_and(|why| why.contains("upgrade the client")));
-        assert_eq!(refuse_protocol(PROTOCOL), Ok(()));
-        let why = refuse_protocol(PROTOCOL + 1).expect_err("newer");
-        assert!(why.contains("newer software"), "{why}");
+    fn other_protocol_version_is_refused_with_advice() {
+        assert!(check_protocol(PROTOCOL - 1).is_err_and(|message| message.contains("upgrade the client")));
+        assert_eq!(check_protocol(PROTOCOL), Ok(()));
+        let message = check_protocol(PROTOCOL + 1).expect_err("newer");
+        assert!(message.contains("newer software"), "{message}");
     }
 }

@@ -39,13 +39,13 @@ pub mod ctrl_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.ctrl.v1");
     pub use flotilla_shardctrler_api::command::{
-        CancelMove, ChangeReplicas, Configure, Drain, Join, Leave, Lock, Move, MoveMany, NewGroup, Placed,
-        Register, Report, Unlock,
+        CancelMove, ChangeReplicas, Configure, Drain, FinishReplicaChange, Join, Leave, Lock, Move, MoveMany,
+        NewGroup, Register, Report, Unlock,
     };
     pub use flotilla_shardctrler_api::settings;
     pub use flotilla_shardctrler_api::{
-        Cause, Change, ClusterSettings, Code, Directory, GroupRecord, GroupState, NodeRecord, Replica,
-        Response,
+        ChangeCause, ClusterSettings, Code, GroupRecord, GroupState, NodeRecord, Registry, Replica,
+        ReplicaChange, Response,
     };
     pub use flotilla_types::ShardConfig;
 }
@@ -55,21 +55,22 @@ pub mod migration_v1 {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
     tonic::include_proto!("flotilla.migration.v1");
     pub use flotilla_cloud_migration_api::{
-        Ack, Compensation, Dumped, Event, Failure, File, Freeze, FreezeUntil, Group, Options, Owner, Part,
-        Record, Stage, State, Target, Totals, Undo, Upload,
+        Compensation, CompensationKind, DumpFile, FileMeta, FileStage, FreezeAck, FreezeUntil, Job, JobEvent,
+        JobFailure, JobFreeze, JobGroup, JobOptions, JobOwner, JobState, JobTarget, JobTotals,
+        MultipartUpload, UploadedPart,
     };
 
     /// A response that a node which does not lead the controller answers with a redirect.
     pub trait Redirect {
         /// Returns the redirect, or `None` if the response is the answer.
-        fn redirect(&self) -> Option<&Elsewhere>;
+        fn redirect(&self) -> Option<&LeaderHint>;
     }
 
     macro_rules! redirect {
         ($($message:ty),*) => {$(
             impl Redirect for $message {
-                fn redirect(&self) -> Option<&Elsewhere> {
-                    self.elsewhere.as_ref()
+                fn redirect(&self) -> Option<&LeaderHint> {
+                    self.leader.as_ref()
                 }
             }
         )*};

@@ -18,10 +18,10 @@ type CommittedLeaderId = openraft::alias::CommittedLeaderIdOf<C>;
 /// A message that lacks a field or contradicts itself.
 #[derive(Debug, thiserror::Error)]
 #[error("malformed raft message: {0}")]
-pub(crate) struct Malformed(pub String);
+pub(crate) struct MalformedError(pub String);
 
-pub(crate) fn need<T>(field: Option<T>, name: &str) -> Result<T, Malformed> {
-    field.ok_or_else(|| Malformed(format!("{name} is missing")))
+pub(crate) fn required<T>(field: Option<T>, name: &str) -> Result<T, MalformedError> {
+    field.ok_or_else(|| MalformedError(format!("{name} is missing")))
 }
 
 /// Who speaks to whom.
@@ -60,19 +60,23 @@ impl From<pb::Route> for Route {
     }
 }
 
-pub(crate) fn log_id(id: &LogId) -> pb::LogId {
+pub(crate) fn log_id_to_pb(id: &LogId) -> pb::LogId {
     pb::LogId { term: id.leader_id.term, index: id.index }
 }
 
-pub(crate) fn log_id_from(id: &pb::LogId) -> LogId {
+pub(crate) fn log_id_from_pb(id: &pb::LogId) -> LogId {
     LogId::new(CommittedLeaderId::new(id.term), id.index)
 }
 
-pub(crate) fn vote(vote: &Vote) -> pb::Vote {
-    pb::Vote { term: vote.leader_id.term, member: vote.leader_id.voted_for.get(), committed: vote.committed }
+pub(crate) fn vote_to_pb(vote_to_pb: &Vote) -> pb::Vote {
+    pb::Vote {
+        term: vote_to_pb.leader_id.term,
+        member: vote_to_pb.leader_id.voted_for.get(),
+        committed: vote_to_pb.committed,
+    }
 }
 
-pub(crate) fn vote_from(vote: &pb::Vote) -> Vote {
+pub(crate) fn vote_from_pb(vote: &pb::Vote) -> Vote {
     let leader_id = LeaderId { term: vote.term, voted_for: MemberId(vote.member) };
     Vote { leader_id, committed: vote.committed }
 }
@@ -89,121 +93,134 @@ fn membership(membership: &Membership) -> pb::Membership {
     }
 }
 
-fn membership_from(membership: pb::Membership) -> Result<Membership, Malformed> {
+fn membership_from_pb(membership: pb::Membership) -> Result<Membership, MalformedError> {
     if membership.configs.is_empty() && membership.members.is_empty() {
         return Ok(Membership::default());
     }
     let ids = |set: pb::MemberSet| set.members.into_iter().map(MemberId).collect::<BTreeSet<_>>();
     let mut nodes = BTreeMap::new();
     for member in membership.members {
-        let peer = need(member.peer, "a member's peer")?;
+        let peer = required(member.peer, "a member's peer")?;
         nodes.insert(MemberId(member.member), Peer { node: peer.node.into(), address: peer.address });
     }
     Membership::new(membership.configs.into_iter().map(ids).collect(), nodes)
-        .map_err(|error| Malformed(error.to_string()))
+        .map_err(|error| MalformedError(error.to_string()))
 }
 
-pub(crate) fn stored_membership(stored: &StoredMembership) -> pb::StoredMembership {
+pub(crate) fn stored_membership_to_pb(stored: &StoredMembership) -> pb::StoredMembership {
     pb::StoredMembership {
-        log_id: stored.log_id().as_ref().map(log_id),
+        log_id: stored.log_id().as_ref().map(log_id_to_pb),
         membership: Some(membership(stored.membership())),
     }
 }
 
-pub(crate) fn stored_membership_from(stored: pb::StoredMembership) -> Result<StoredMembership, Malformed> {
-    let members = membership_from(need(stored.membership, "a stored membership's members")?)?;
-    Ok(StoredMembership::new(stored.log_id.as_ref().map(log_id_from), members))
+pub(crate) fn stored_membership_from_pb(
+    stored: pb::StoredMembership,
+) -> Result<StoredMembership, MalformedError> {
+    let members = membership_from_pb(required(stored.membership, "a stored membership's members")?)?;
+    Ok(StoredMembership::new(stored.log_id.as_ref().map(log_id_from_pb), members))
 }
 
 pub(crate) fn entry(entry: &Entry) -> pb::Entry {
-    let (payload, table) = match &entry.payload {
+    let (payload, sst) = match &entry.payload {
         Payload::Blank => (pb::entry::Payload::Blank(pb::Blank {}), Bytes::new()),
-        Payload::Normal(Commands { batch, table }) => {
-            (pb::entry::Payload::Commands(batch.clone()), table.clone())
+        Payload::Normal(Commands { batch, sst }) => {
+            (pb::entry::Payload::Commands(batch.clone()), sst.clone())
         }
         Payload::Membership(members) => (pb::entry::Payload::Membership(membership(members)), Bytes::new()),
     };
-    pb::Entry { log_id: Some(log_id(&entry.log_id)), payload: Some(payload), table, ..pb::Entry::default() }
+    pb::Entry {
+        log_id: Some(log_id_to_pb(&entry.log_id)),
+        payload: Some(payload),
+        sst,
+        ..pb::Entry::default()
+    }
 }
 
-pub(crate) fn entry_from(entry: pb::Entry) -> Result<Entry, Malformed> {
-    let log_id = log_id_from(&need(entry.log_id, "an entry's log id")?);
-    let payload = match need(entry.payload, "an entry's payload")? {
+pub(crate) fn entry_from_pb(entry: pb::Entry) -> Result<Entry, MalformedError> {
+    let log_id = log_id_from_pb(&required(entry.log_id, "an entry's log id")?);
+    let payload = match required(entry.payload, "an entry's payload")? {
         pb::entry::Payload::Blank(_) => Payload::Blank,
-        pb::entry::Payload::Commands(batch) => Payload::Normal(Commands { batch, table: entry.table }),
-        pb::entry::Payload::Membership(members) => Payload::Membership(membership_from(members)?),
+        pb::entry::Payload::Commands(batch) => Payload::Normal(Commands { batch, sst: entry.sst }),
+        pb::entry::Payload::Membership(members) => Payload::Membership(membership_from_pb(members)?),
     };
     Ok(Entry { log_id, payload })
 }
 
-pub(crate) fn append_from(
+pub(crate) fn append_request_from_pb(
     request: pb::AppendRequest,
-) -> Result<openraft::raft::AppendEntriesRequest<C>, Malformed> {
-    let entries = request.entries.into_iter().map(entry_from).collect::<Result<Vec<Entry>, _>>()?;
+) -> Result<openraft::raft::AppendEntriesRequest<C>, MalformedError> {
+    let entries = request.entries.into_iter().map(entry_from_pb).collect::<Result<Vec<Entry>, _>>()?;
     // After the greatest index there is, nothing can follow.
-    let first = request.previous.as_ref().map_or(Some(0), |previous| previous.index.checked_add(1));
-    let place = |nth: u64| first.and_then(|first| first.checked_add(nth));
-    if let Some((_, entry)) = (0..).zip(&entries).find(|(nth, entry)| place(*nth) != Some(entry.log_id.index))
+    let first = request.prev_log_id.as_ref().map_or(Some(0), |previous| previous.index.checked_add(1));
+    let expected_index = |nth: u64| first.and_then(|first| first.checked_add(nth));
+    if let Some((_, entry)) =
+        (0..).zip(&entries).find(|(nth, entry)| expected_index(*nth) != Some(entry.log_id.index))
     {
-        return Err(Malformed(format!("entry {} does not follow the one before it", entry.log_id.index)));
+        return Err(MalformedError(format!(
+            "entry {} does not follow the one before it",
+            entry.log_id.index
+        )));
     }
-    let previous_term = request.previous.iter().map(|previous| previous.term);
+    let previous_term = request.prev_log_id.iter().map(|previous| previous.term);
     if !previous_term.chain(entries.iter().map(|entry| entry.log_id.leader_id.term)).is_sorted() {
-        return Err(Malformed("the terms of the entries decrease".to_owned()));
+        return Err(MalformedError("the terms of the entries decrease".to_owned()));
     }
     Ok(openraft::raft::AppendEntriesRequest {
-        vote: vote_from(&need(request.vote, "the leader's vote")?),
-        prev_log_id: request.previous.as_ref().map(log_id_from),
+        vote: vote_from_pb(&required(request.vote, "the leader's vote")?),
+        prev_log_id: request.prev_log_id.as_ref().map(log_id_from_pb),
         entries,
-        leader_commit: request.committed.as_ref().map(log_id_from),
+        leader_commit: request.leader_commit.as_ref().map(log_id_from_pb),
     })
 }
 
-pub(crate) fn append(
+pub(crate) fn append_request_to_pb(
     request: &openraft::raft::AppendEntriesRequest<C>,
     route: Option<Route>,
 ) -> pb::AppendRequest {
     pb::AppendRequest {
         route: route.map(pb::Route::from),
-        vote: Some(vote(&request.vote)),
-        previous: request.prev_log_id.as_ref().map(log_id),
+        vote: Some(vote_to_pb(&request.vote)),
+        prev_log_id: request.prev_log_id.as_ref().map(log_id_to_pb),
         entries: request.entries.iter().map(entry).collect(),
-        committed: request.leader_commit.as_ref().map(log_id),
+        leader_commit: request.leader_commit.as_ref().map(log_id_to_pb),
     }
 }
 
-pub(crate) fn append_reply(result: &StreamAppendResult<C>, clock_ms: u64) -> pb::AppendReply {
+pub(crate) fn append_reply_to_pb(result: &StreamAppendResult<C>, clock_ms: u64) -> pb::AppendReply {
     let result = match result {
         Ok(matched) => {
-            pb::append_reply::Result::Matched(pb::Matched { log_id: matched.as_ref().map(log_id) })
+            pb::append_reply::Result::Matched(pb::Matched { log_id: matched.as_ref().map(log_id_to_pb) })
         }
-        Err(StreamAppendError::Conflict(id)) => pb::append_reply::Result::Conflict(log_id(id)),
-        Err(StreamAppendError::HigherVote(higher)) => pb::append_reply::Result::HigherVote(vote(higher)),
+        Err(StreamAppendError::Conflict(id)) => pb::append_reply::Result::Conflict(log_id_to_pb(id)),
+        Err(StreamAppendError::HigherVote(higher)) => {
+            pb::append_reply::Result::HigherVote(vote_to_pb(higher))
+        }
     };
     pb::AppendReply { result: Some(result), clock_ms }
 }
 
-pub(crate) fn append_reply_from(reply: pb::AppendReply) -> Result<StreamAppendResult<C>, Malformed> {
-    Ok(match need(reply.result, "an append's result")? {
-        pb::append_reply::Result::Matched(matched) => Ok(matched.log_id.as_ref().map(log_id_from)),
-        pb::append_reply::Result::Conflict(id) => Err(StreamAppendError::Conflict(log_id_from(&id))),
+pub(crate) fn append_reply_from_pb(reply: pb::AppendReply) -> Result<StreamAppendResult<C>, MalformedError> {
+    Ok(match required(reply.result, "an append's result")? {
+        pb::append_reply::Result::Matched(matched) => Ok(matched.log_id.as_ref().map(log_id_from_pb)),
+        pb::append_reply::Result::Conflict(id) => Err(StreamAppendError::Conflict(log_id_from_pb(&id))),
         pb::append_reply::Result::HigherVote(higher) => {
-            Err(StreamAppendError::HigherVote(vote_from(&higher)))
+            Err(StreamAppendError::HigherVote(vote_from_pb(&higher)))
         }
     })
 }
 
-pub(crate) fn snapshot_meta(meta: &SnapshotMeta) -> pb::SnapshotMeta {
+pub(crate) fn snapshot_meta_to_pb(meta: &SnapshotMeta) -> pb::SnapshotMeta {
     pb::SnapshotMeta {
-        last: meta.last_log_id.as_ref().map(log_id),
-        membership: Some(stored_membership(&meta.last_membership)),
+        last_log_id: meta.last_log_id.as_ref().map(log_id_to_pb),
+        membership: Some(stored_membership_to_pb(&meta.last_membership)),
     }
 }
 
-pub(crate) fn snapshot_meta_from(meta: pb::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
+pub(crate) fn snapshot_meta_from_pb(meta: pb::SnapshotMeta) -> Result<SnapshotMeta, MalformedError> {
     Ok(SnapshotMeta {
-        last_log_id: meta.last.as_ref().map(log_id_from),
-        last_membership: stored_membership_from(need(meta.membership, "a snapshot's membership")?)?,
+        last_log_id: meta.last_log_id.as_ref().map(log_id_from_pb),
+        last_membership: stored_membership_from_pb(required(meta.membership, "a snapshot's membership")?)?,
     })
 }
 
@@ -221,26 +238,26 @@ mod tests {
             };
             let request = pb::AppendRequest {
                 vote: Some(pb::Vote::default()),
-                previous: Some(pb::LogId { term: previous, index: 4 }),
+                prev_log_id: Some(pb::LogId { term: previous, index: 4 }),
                 entries: vec![entry(first, 5), entry(second, 6)],
                 ..pb::AppendRequest::default()
             };
-            append_from(request).is_ok()
+            append_request_from_pb(request).is_ok()
         };
         assert_eq!([[1, 1, 2], [2, 1, 2], [1, 2, 1]].map(accepts), [true, false, false]);
     }
 
     #[test]
     fn snapshot_without_membership_is_malformed() {
-        let whole = snapshot_meta(&SnapshotMeta::default());
-        assert!(snapshot_meta_from(whole.clone()).is_ok());
+        let complete = snapshot_meta_to_pb(&SnapshotMeta::default());
+        assert!(snapshot_meta_from_pb(complete.clone()).is_ok());
         for membership in [None, Some(pb::StoredMembership::default())] {
-            assert!(snapshot_meta_from(pb::SnapshotMeta { membership, ..whole.clone() }).is_err());
+            assert!(snapshot_meta_from_pb(pb::SnapshotMeta { membership, ..complete.clone() }).is_err());
         }
     }
 
     #[test]
-    fn appended_entries_follow_one_another() {
+    fn append_with_non_consecutive_indexes_is_malformed() {
         let request = |previous: Option<u64>, indexes: &[u64]| {
             let id = |index: u64| pb::LogId { term: 1, index };
             let blank = Some(pb::entry::Payload::Blank(pb::Blank {}));
@@ -249,9 +266,9 @@ mod tests {
                 payload: blank.clone(),
                 ..pb::Entry::default()
             };
-            append_from(pb::AppendRequest {
+            append_request_from_pb(pb::AppendRequest {
                 vote: Some(pb::Vote::default()),
-                previous: previous.map(id),
+                prev_log_id: previous.map(id),
                 entries: indexes.iter().map(entry).collect(),
                 ..pb::AppendRequest::default()
             })

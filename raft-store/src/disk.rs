@@ -8,13 +8,13 @@ use bytes::Bytes;
 use flotilla_types::EngineError;
 use futures::future::BoxFuture;
 
-use crate::files::{Files, SystemFiles};
+use crate::files::{FileSystem, OsFileSystem};
 use crate::log::engine::LogEngine;
 use crate::log::rocks::RocksLog;
 use crate::log::sideload::SideloadDir;
 use crate::state::engine::DataEngine;
-use crate::state::memory::SharedMemory;
-use crate::state::rocks::RocksData;
+use crate::state::memory::SharedResources;
+use crate::state::rocks::RocksDataEngine;
 
 /// Everything that a node keeps.
 pub trait Disk: Send + Sync + 'static {
@@ -28,19 +28,19 @@ pub trait Disk: Send + Sync + 'static {
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError>;
 
     /// A table is about to be appended to the log: gives the same, and may have written it meanwhile, so that the log's writer need not.
-    fn stage_table(&self, table: Bytes) -> Bytes {
-        table
+    fn stage_sst(&self, sst: Bytes) -> Bytes {
+        sst
     }
 
     /// The small files beside the databases (identity, mark, `CURRENT`), and the files that databases are made of when
     /// they are copied, sent and received.
-    fn files(&self) -> &dyn Files {
-        &SystemFiles
+    fn files(&self) -> &dyn FileSystem {
+        &OsFileSystem
     }
 
     /// What a write to the log must wait for, before it and again before it is acknowledged, if the writer is a task
     /// ([`crate::Writer::Task`]): a simulation's slow or stalled sync.
-    fn ready(&self) -> BoxFuture<'static, ()> {
+    fn io_delay(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 }
@@ -64,34 +64,34 @@ impl Default for RocksOptions {
 
 /// RocksDB databases.
 pub struct RocksDisk {
-    memory: SharedMemory,
+    memory: SharedResources,
     fsync: bool,
-    tables: SideloadDir,
+    sideload_dir: SideloadDir,
 }
 
 impl RocksDisk {
     /// Databases that share memory as `options` say.
     pub fn new(options: &RocksOptions) -> Self {
-        crate::rocks::allow_flushes();
-        let memory = SharedMemory::new(options.cache_bytes, options.write_buffer_bytes);
-        Self { memory, fsync: !options.unsafe_no_fsync, tables: SideloadDir::default() }
+        crate::rocks::configure_flush_threads();
+        let memory = SharedResources::new(options.cache_bytes, options.write_buffer_bytes);
+        Self { memory, fsync: !options.unsafe_no_fsync, sideload_dir: SideloadDir::default() }
     }
 }
 
 impl Disk for RocksDisk {
     fn open_log(&self, dir: &Path) -> io::Result<Arc<dyn LogEngine>> {
-        Ok(Arc::new(RocksLog::open(dir, self.fsync, &self.tables)?))
+        Ok(Arc::new(RocksLog::open(dir, self.fsync, &self.sideload_dir)?))
     }
 
     fn open_data(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
-        Ok(Arc::new(RocksData::open(dir, &self.memory, &self.tables)?))
+        Ok(Arc::new(RocksDataEngine::open(dir, &self.memory, &self.sideload_dir)?))
     }
 
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
-        Ok(Arc::new(RocksData::open_read_only(dir, &self.memory)?))
+        Ok(Arc::new(RocksDataEngine::open_read_only(dir, &self.memory)?))
     }
 
-    fn stage_table(&self, table: Bytes) -> Bytes {
-        self.tables.stage(table)
+    fn stage_sst(&self, sst: Bytes) -> Bytes {
+        self.sideload_dir.stage(sst)
     }
 }

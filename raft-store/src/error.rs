@@ -32,7 +32,7 @@ pub enum StoreError {
     #[error(
         "data directory {dir} belongs to {found}, not to {expected}: start that node with it, or choose an empty directory"
     )]
-    Foreign {
+    IdentityMismatch {
         /// The directory.
         dir: PathBuf,
         /// Whose it is.
@@ -42,22 +42,22 @@ pub enum StoreError {
     },
     /// The directory has an older or a newer data format.
     #[error(
-        "data directory {dir} has format {found}, this software knows {known}: {}",
-        format_advice(.found < .known)
+        "data directory {dir} has format {found}, this software knows {supported}: {}",
+        format_advice(.found < .supported)
     )]
-    Format {
+    UnsupportedFormat {
         /// The directory.
         dir: PathBuf,
         /// What is written there.
         found: u32,
         /// The format of this build.
-        known: u32,
+        supported: u32,
     },
     /// The log database lost writes that were once on disk.
     #[error(
         "the log in {dir} has rotted: round {marked} was synced, only round {recovered} can be read; promises may be forgotten, so this disk must not serve: wipe the directory and add the node again"
     )]
-    Rot {
+    LogCorrupted {
         /// The log's directory.
         dir: PathBuf,
         /// The newest round found.
@@ -75,7 +75,7 @@ pub enum StoreError {
     },
     /// The replica is open already.
     #[error("replica {0} is already open in this process")]
-    Open(ReplicaId),
+    AlreadyOpen(ReplicaId),
     /// The replica was removed from this disk. Made anew it would have forgotten its votes and entries.
     #[error(
         "replica {0} was removed from this disk and never comes back: add a member with a new id instead"
@@ -83,7 +83,7 @@ pub enum StoreError {
     Destroyed(ReplicaId),
     /// Settings that contradict each other.
     #[error("raft settings: {0}")]
-    Settings(String),
+    InvalidSettings(String),
     /// The replica stopped while it was being opened or used.
     #[error("replica {replica} stopped: {reason}")]
     Stopped {
@@ -115,41 +115,41 @@ impl StoreError {
 
     /// A failed read or write of stored bytes: corrupt if they contradict themselves, else the system's failure,
     /// after which they may well be intact.
-    pub(crate) fn stored(what: impl ToString, error: io::Error) -> Self {
+    pub(crate) fn from_io(what: impl ToString, error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::InvalidData => Self::corrupt(what, error),
             _ => Self::io(format!("use {}", what.to_string()), error),
         }
     }
 
-    pub(crate) fn engine(what: impl ToString, error: EngineError) -> Self {
-        Self::stored(what, engine_io(error))
+    pub(crate) fn from_engine(what: impl ToString, error: EngineError) -> Self {
+        Self::from_io(what, engine_error_to_io(error))
     }
 }
 
 /// An error with its causes in one line.
-pub(crate) fn describe(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
-        text.push_str(": ");
-        text.push_str(&inner.to_string());
+        message.push_str(": ");
+        message.push_str(&inner.to_string());
         cause = inner.source();
     }
-    text
+    message
 }
 
 /// An engine's failure as openraft wants it. Keeps whether the bytes or the system are to blame.
-pub(crate) fn engine_io(error: EngineError) -> io::Error {
-    io::Error::new(engine_kind(&error), describe(&error))
+pub(crate) fn engine_error_to_io(error: EngineError) -> io::Error {
+    io::Error::new(engine_error_kind(&error), error_chain(&error))
 }
 
 /// Whether stored bytes contradict themselves.
 pub(crate) fn is_corrupt(error: &EngineError) -> bool {
-    engine_kind(error) == io::ErrorKind::InvalidData
+    engine_error_kind(error) == io::ErrorKind::InvalidData
 }
 
-fn engine_kind(error: &EngineError) -> io::ErrorKind {
+fn engine_error_kind(error: &EngineError) -> io::ErrorKind {
     let Some(source) = &error.source else { return io::ErrorKind::InvalidData };
     match source.downcast_ref::<io::Error>() {
         Some(source) => source.kind(),
@@ -159,7 +159,7 @@ fn engine_kind(error: &EngineError) -> io::ErrorKind {
 }
 
 /// A member and where it lives.
-pub type Leader = (MemberId, Peer);
+pub type LeaderInfo = (MemberId, Peer);
 
 /// A proposal was not answered by an applied command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -168,7 +168,7 @@ pub enum ProposeError {
     #[error("this replica does not lead its group")]
     NotLeader {
         /// Who leads, if known.
-        leader: Option<Leader>,
+        leader: Option<LeaderInfo>,
     },
     /// Nothing was submitted: the queue is full.
     #[error("the group's proposal queue is full, retry in {retry_after_ms} ms")]
@@ -209,7 +209,7 @@ pub enum ReadError {
     #[error("this replica does not lead its group")]
     NotLeader {
         /// Who leads, if known.
-        leader: Option<Leader>,
+        leader: Option<LeaderInfo>,
     },
     /// No majority confirmed the leadership in time.
     #[error("no majority of the group answered in time")]
@@ -230,12 +230,12 @@ pub enum ReadError {
 
 /// A change of members did not happen, or nobody knows.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MemberError {
+pub enum MembershipError {
     /// Another member leads, or nobody does.
     #[error("this replica does not lead its group")]
     NotLeader {
         /// Who leads, if known.
-        leader: Option<Leader>,
+        leader: Option<LeaderInfo>,
     },
     /// Another change is under way.
     #[error("another change of members is under way: {0}")]

@@ -2,7 +2,7 @@
 //! a simulation its own, which forgets at a crash what was not synced.
 //!
 //! The contract is the one of a careful program on a POSIX system. Bytes are durable after [`File::sync`], names (made,
-//! renamed or removed) after [`Files::sync_dir`] of the directory that holds them; before that a crash keeps any part.
+//! renamed or removed) after [`FileSystem::sync_dir`] of the directory that holds them; before that a crash keeps any part.
 
 use std::any::Any;
 use std::fs;
@@ -55,10 +55,10 @@ pub struct DirEntry {
 }
 
 /// Held as long as a directory is in use; given up when dropped, and when the process dies.
-pub type Lock = Box<dyn Any + Send + Sync>;
+pub type FileLock = Box<dyn Any + Send + Sync>;
 
 /// Files by path.
-pub trait Files: Send + Sync + 'static {
+pub trait FileSystem: Send + Sync + 'static {
     /// Opens a file.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>>;
 
@@ -104,30 +104,32 @@ pub trait Files: Send + Sync + 'static {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Locks the file at `path`, made if it is not there; none if another process holds it.
-    fn lock(&self, path: &Path) -> io::Result<Option<Lock>>;
+    fn lock(&self, path: &Path) -> io::Result<Option<FileLock>>;
 }
 
 /// Makes the creation, renaming or removal of `path` durable.
-pub(crate) fn sync_name(files: &dyn Files, path: &Path) -> io::Result<()> {
+pub(crate) fn sync_parent_dir(files: &dyn FileSystem, path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     files.sync_dir(parent.unwrap_or(Path::new(".")))
 }
 
-fn may_be_foreign(error: &io::Error) -> bool {
+fn is_sync_unsupported(error: &io::Error) -> bool {
     use io::ErrorKind;
     matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported)
 }
 
 /// Makes a directory, and those above it, that a power cut does not take back. Where a directory above cannot be synced
 /// (this process may not read it, or its file system knows no such thing), it was most likely made by somebody else.
-pub(crate) fn create_dir_durably(files: &dyn Files, path: &Path) -> io::Result<()> {
-    let missing =
-        path.ancestors().skip(1).take_while(|above| !files.is_dir(above) && above.parent().is_some());
-    let missing: Vec<&Path> = missing.filter(|above| !above.as_os_str().is_empty()).collect();
+pub(crate) fn create_dir_durably(files: &dyn FileSystem, path: &Path) -> io::Result<()> {
+    let missing = path
+        .ancestors()
+        .skip(1)
+        .take_while(|ancestor| !files.is_dir(ancestor) && ancestor.parent().is_some());
+    let missing: Vec<&Path> = missing.filter(|ancestor| !ancestor.as_os_str().is_empty()).collect();
     files.create_dir_all(path)?;
-    for made in missing.into_iter().rev().chain([path]) {
-        match sync_name(files, made) {
-            Err(error) if !may_be_foreign(&error) => return Err(error),
+    for created in missing.into_iter().rev().chain([path]) {
+        match sync_parent_dir(files, created) {
+            Err(error) if !is_sync_unsupported(&error) => return Err(error),
             _ => {}
         }
     }
@@ -135,19 +137,19 @@ pub(crate) fn create_dir_durably(files: &dyn Files, path: &Path) -> io::Result<(
 }
 
 /// Replaces the file at `path` by one that holds `bytes`: afterwards the old or the new one is there, whole.
-pub(crate) fn write_durably(files: &dyn Files, path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let file = files.open(&new, OpenMode::Create)?;
+pub(crate) fn write_durably(files: &dyn FileSystem, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temp_path = path.with_extension("new");
+    let file = files.open(&temp_path, OpenMode::Create)?;
     file.write_all_at(bytes, 0)?;
     file.sync()?;
-    files.rename(&new, path)?;
-    sync_name(files, path)
+    files.rename(&temp_path, path)?;
+    sync_parent_dir(files, path)
 }
 
 /// The bytes of all files below a directory. What cannot be read does not count.
-pub(crate) fn tree_bytes(files: &dyn Files, dir: &Path) -> u64 {
+pub(crate) fn dir_size_bytes(files: &dyn FileSystem, dir: &Path) -> u64 {
     let size = |entry: DirEntry| match entry.is_dir {
-        true => tree_bytes(files, &dir.join(&entry.name)),
+        true => dir_size_bytes(files, &dir.join(&entry.name)),
         false => entry.bytes,
     };
     files.list(dir).unwrap_or_default().into_iter().map(size).sum()
@@ -155,9 +157,9 @@ pub(crate) fn tree_bytes(files: &dyn Files, dir: &Path) -> u64 {
 
 /// The operating system's files.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SystemFiles;
+pub struct OsFileSystem;
 
-impl Files for SystemFiles {
+impl FileSystem for OsFileSystem {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
         let mut options = fs::File::options();
         let options = match mode {
@@ -167,7 +169,7 @@ impl Files for SystemFiles {
             OpenMode::CreateNew => options.write(true).create_new(true),
             OpenMode::CreatePrivate => options.read(true).write(true).create(true).truncate(true).mode(0o600),
         };
-        Ok(Box::new(SystemFile(options.open(path)?)))
+        Ok(Box::new(OsFile(options.open(path)?)))
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -236,7 +238,7 @@ impl Files for SystemFiles {
         fs::File::open(dir)?.sync_all()
     }
 
-    fn lock(&self, path: &Path) -> io::Result<Option<Lock>> {
+    fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
         let file = fs::File::options().create(true).truncate(false).write(true).open(path)?;
         match file.try_lock() {
             Ok(()) => Ok(Some(Box::new(file))),
@@ -246,9 +248,9 @@ impl Files for SystemFiles {
     }
 }
 
-struct SystemFile(fs::File);
+struct OsFile(fs::File);
 
-impl File for SystemFile {
+impl File for OsFile {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.0.read_exact_at(buffer, offset)
     }

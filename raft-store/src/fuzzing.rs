@@ -13,14 +13,16 @@ use prost::Message;
 
 use crate::convert;
 use crate::disk::{Disk, RocksDisk, RocksOptions};
-use crate::files::SystemFiles;
+use crate::files::OsFileSystem;
 use crate::log::keys::LogKey;
-use crate::log::record::{AppliedState, BatchSequence, Format, ReplicaState, seal, unseal};
+use crate::log::record::{
+    AppliedState, BatchSequence, FormatVersion, ReplicaLogRecord, decode_record, encode_record,
+};
 use crate::log::sync_marker::SyncMarker;
 use crate::log::wal;
 use crate::state::dir::DirGuard;
 use crate::store::Store;
-use crate::transport::snapshot::recv::Received;
+use crate::transport::snapshot::recv::SnapshotReceiver;
 
 /// The wire between members: what converts, converts back to the same.
 pub fn raft(data: &[u8]) {
@@ -36,24 +38,24 @@ pub fn raft(data: &[u8]) {
 fn append(body: &[u8]) {
     let Ok(request) = pb::AppendRequest::decode(body) else { return };
     let route = request.route.map(convert::Route::from);
-    let Ok(request) = convert::append_from(request) else { return };
-    let once = convert::append(&request, route);
-    let again = convert::append_from(once.clone()).expect("what was converted converts");
-    assert_eq!(convert::append(&again, route), once);
+    let Ok(request) = convert::append_request_from_pb(request) else { return };
+    let encoded = convert::append_request_to_pb(&request, route);
+    let decoded = convert::append_request_from_pb(encoded.clone()).expect("what was converted converts");
+    assert_eq!(convert::append_request_to_pb(&decoded, route), encoded);
 }
 
 fn append_reply(body: &[u8]) {
     let Ok(reply) = pb::AppendReply::decode(body) else { return };
-    let Ok(result) = convert::append_reply_from(reply) else { return };
-    let once = convert::append_reply(&result, 0);
-    assert_eq!(convert::append_reply_from(once).ok(), Some(result));
+    let Ok(result) = convert::append_reply_from_pb(reply) else { return };
+    let encoded = convert::append_reply_to_pb(&result, 0);
+    assert_eq!(convert::append_reply_from_pb(encoded).ok(), Some(result));
 }
 
 fn snapshot_meta(body: &[u8]) {
     let Ok(meta) = pb::SnapshotMeta::decode(body) else { return };
-    let Ok(meta) = convert::snapshot_meta_from(meta) else { return };
-    let again = convert::snapshot_meta_from(convert::snapshot_meta(&meta));
-    assert_eq!(again.ok(), Some(meta));
+    let Ok(meta) = convert::snapshot_meta_from_pb(meta) else { return };
+    let decoded = convert::snapshot_meta_from_pb(convert::snapshot_meta_to_pb(&meta));
+    assert_eq!(decoded.ok(), Some(meta));
 }
 
 /// Keys and values of the log, its WAL, the mark and the identity: what the disk may hold after rot. The checksum is usually
@@ -62,12 +64,12 @@ pub fn log(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
     match kind % 9 {
         0 => drop(LogKey::decode(body).map(|key| assert_eq!(key.encode(), body))),
-        1 => drop(unseal::<ReplicaState>(b"key", &Bytes::copy_from_slice(body))),
-        2 => stored::<Format>(body),
-        3 => stored::<BatchSequence>(body),
-        4 => stored::<ReplicaState>(body),
-        5 => applied(body),
-        6 => mark(body),
+        1 => drop(decode_record::<ReplicaLogRecord>(b"key", &Bytes::copy_from_slice(body))),
+        2 => record_round_trip::<FormatVersion>(body),
+        3 => record_round_trip::<BatchSequence>(body),
+        4 => record_round_trip::<ReplicaLogRecord>(body),
+        5 => applied_state(body),
+        6 => sync_marker(body),
         7 => identity(body),
         _ => wal(body),
     }
@@ -79,57 +81,63 @@ fn wal(body: &[u8]) {
     let mut file = body[body.len() / 2..].to_vec();
     file.resize(wal::BLOCK_BYTES, 0);
     file.extend(body);
-    let rotted = wal::has_rotted(8, &file);
+    let was_corrupt = wal::is_corrupt(8, &file);
     file.extend(body);
-    assert!(wal::has_rotted(8, &file) || !rotted);
+    assert!(wal::is_corrupt(8, &file) || !was_corrupt);
 }
 
 /// As if `body` had been sealed under a key.
-fn sealed(key: &[u8], body: &[u8]) -> Bytes {
+fn with_checksum(key: &[u8], body: &[u8]) -> Bytes {
     let crc = crc32c::crc32c_append(crc32c::crc32c(key), body);
     Bytes::from([&crc.to_le_bytes()[..], body].concat())
 }
 
-fn stored<T: Message + Default + PartialEq + std::fmt::Debug>(body: &[u8]) {
-    let Ok(value) = unseal::<T>(b"key", &sealed(b"key", body)) else { return };
-    assert_eq!(unseal::<T>(b"key", &seal(b"key", &value)).ok(), Some(value));
+fn record_round_trip<T: Message + Default + PartialEq + std::fmt::Debug>(body: &[u8]) {
+    let Ok(value) = decode_record::<T>(b"key", &with_checksum(b"key", body)) else { return };
+    assert_eq!(decode_record::<T>(b"key", &encode_record(b"key", &value)).ok(), Some(value));
 }
 
-fn applied(body: &[u8]) {
-    stored::<AppliedState>(body);
-    let Ok(state) = unseal::<AppliedState>(b"key", &sealed(b"key", body)) else { return };
-    let Ok(members) = convert::stored_membership_from(state.membership.unwrap_or_default()) else { return };
-    assert_eq!(convert::stored_membership_from(convert::stored_membership(&members)).ok(), Some(members));
+fn applied_state(body: &[u8]) {
+    record_round_trip::<AppliedState>(body);
+    let Ok(state) = decode_record::<AppliedState>(b"key", &with_checksum(b"key", body)) else { return };
+    let Ok(members) = convert::stored_membership_from_pb(state.membership.unwrap_or_default()) else {
+        return;
+    };
+    assert_eq!(
+        convert::stored_membership_from_pb(convert::stored_membership_to_pb(&members)).ok(),
+        Some(members)
+    );
 }
 
-fn mark(body: &[u8]) {
-    let dir = Dir::new();
+fn sync_marker(body: &[u8]) {
+    let dir = TempDir::new();
     let path = dir.0.join("mark");
     fs::write(&path, body).expect("a temporary directory takes a file");
-    if let Ok((mark, round)) = SyncMarker::open(&SystemFiles, &path) {
-        mark.write(round.wrapping_add(1)).expect("it is open for writing");
-        drop(SyncMarker::open(&SystemFiles, &path).expect("the other slot was written"));
+    if let Ok((marker, sequence)) = SyncMarker::open(&OsFileSystem, &path) {
+        marker.write(sequence.wrapping_add(1)).expect("it is open for writing");
+        drop(SyncMarker::open(&OsFileSystem, &path).expect("the other slot was written"));
     }
 }
 
 fn identity(body: &[u8]) {
-    let dir = Dir::new();
-    fs::write(dir.0.join("identity"), sealed(b"identity", body)).expect("a temporary directory takes a file");
-    drop(Store::peek(&dir.0));
+    let dir = TempDir::new();
+    fs::write(dir.0.join("identity"), with_checksum(b"identity", body))
+        .expect("a temporary directory takes a file");
+    drop(Store::peek_identity(&dir.0));
 }
 
 /// The frames of a snapshot: the begin, then frames, each behind its length. Whatever comes, only announced files
 /// appear, and they go unless all are whole. A chunk with an even checksum gets the right one.
 pub fn snapshot(data: &[u8]) {
-    let mut pieces = pieces(data);
-    let Some(Ok(begin)) = pieces.next().map(pb::SnapshotBegin::decode) else { return };
-    let Ok(meta) = convert::snapshot_meta_from(begin.meta.clone().unwrap_or_default()) else { return };
-    let dir = Dir::new();
+    let mut frames = split_frames(data);
+    let Some(Ok(begin)) = frames.next().map(pb::SnapshotBegin::decode) else { return };
+    let Ok(meta) = convert::snapshot_meta_from_pb(begin.meta.clone().unwrap_or_default()) else { return };
+    let dir = TempDir::new();
     let path = dir.0.join("tmp-1");
     let guard = DirGuard::new(path.clone(), disk());
-    let Ok(mut files) = Received::create(guard, &begin) else { return assert!(!path.exists()) };
-    for piece in pieces {
-        match pb::SnapshotFrame::decode(piece).ok().and_then(|frame| frame.frame) {
+    let Ok(mut files) = SnapshotReceiver::create(guard, &begin) else { return assert!(!path.exists()) };
+    for frame_bytes in frames {
+        match pb::SnapshotFrame::decode(frame_bytes).ok().and_then(|frame| frame.frame) {
             Some(Frame::Chunk(mut chunk)) => {
                 if chunk.checksum % 2 == 0 {
                     chunk.checksum = crc32c::crc32c(&chunk.data);
@@ -139,8 +147,9 @@ pub fn snapshot(data: &[u8]) {
                 }
             }
             Some(Frame::End(end)) => {
-                let Ok(kept) = files.finish(&end, meta) else { return assert!(!path.exists()) };
-                let found: u64 = kept.files().expect("they are there").iter().map(|(_, bytes)| bytes).sum();
+                let Ok(snapshot) = files.finish(&end, meta) else { return assert!(!path.exists()) };
+                let found: u64 =
+                    snapshot.files().expect("they are there").iter().map(|(_, bytes)| bytes).sum();
                 return assert_eq!(found, end.bytes, "whole files and no others");
             }
             _ => break,
@@ -154,19 +163,19 @@ fn disk() -> Arc<dyn Disk> {
     DISK.get_or_init(|| Arc::new(RocksDisk::new(&RocksOptions::default()))).clone()
 }
 
-fn pieces(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn split_frames(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, after) = rest.split_first_chunk::<2>()?;
-        let (piece, after) = after.split_at(usize::from(u16::from_le_bytes(*length)).min(after.len()));
+        let (frame_bytes, after) = after.split_at(usize::from(u16::from_le_bytes(*length)).min(after.len()));
         rest = after;
-        Some(piece)
+        Some(frame_bytes)
     })
 }
 
 /// A directory that goes when it is dropped.
-struct Dir(PathBuf);
+struct TempDir(PathBuf);
 
-impl Dir {
+impl TempDir {
     fn new() -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let name = format!("flotilla-fuzz-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
@@ -176,7 +185,7 @@ impl Dir {
     }
 }
 
-impl Drop for Dir {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
@@ -188,10 +197,10 @@ mod tests {
 
     // Says which file it was, if one panics.
     fn replay(name: &str, target: fn(&[u8])) {
-        let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus").join(name);
-        let entries = fs::read_dir(&folder).expect("the corpus is part of the repository");
+        let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus").join(name);
+        let entries = fs::read_dir(&dir).expect("the corpus is part of the repository");
         let paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
-        assert!(!paths.is_empty(), "{} is empty", folder.display());
+        assert!(!paths.is_empty(), "{} is empty", dir.display());
         for path in paths {
             let input = fs::read(&path).expect("a file of the corpus");
             if std::panic::catch_unwind(|| target(&input)).is_err() {
@@ -201,17 +210,17 @@ mod tests {
     }
 
     #[test]
-    fn the_corpus_of_the_raft_wire_passes() {
+    fn raft_message_corpus_passes() {
         replay("raft", raft);
     }
 
     #[test]
-    fn the_corpus_of_the_log_passes() {
+    fn log_corpus_passes() {
         replay("log", log);
     }
 
     #[test]
-    fn the_corpus_of_snapshots_passes() {
+    fn snapshot_corpus_passes() {
         replay("snapshot", snapshot);
     }
 }

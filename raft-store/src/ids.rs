@@ -25,10 +25,10 @@ impl fmt::Display for ReplicaId {
 /// Text that is not `g<gid>-i<incarnation>-m<member>`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("replica id {0:?} is not of the form g1-i2-m3")]
-pub struct ReplicaIdError(String);
+pub struct ParseReplicaIdError(String);
 
 impl FromStr for ReplicaId {
-    type Err = ReplicaIdError;
+    type Err = ParseReplicaIdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = || {
@@ -38,7 +38,7 @@ impl FromStr for ReplicaId {
             let id = Self { gid: gid.into(), incarnation: incarnation.into(), member: member.into() };
             (id.to_string() == text).then_some(id)
         };
-        parse().ok_or_else(|| ReplicaIdError(text.to_owned()))
+        parse().ok_or_else(|| ParseReplicaIdError(text.to_owned()))
     }
 }
 
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replica_ids_round_trip_and_nothing_else_parses() {
+    fn replica_id_round_trips_and_rejects_malformed_text() {
         let id = ReplicaId { gid: GroupId(1), incarnation: 22.into(), member: MemberId(333) };
         assert_eq!(id.to_string().parse(), Ok(id));
         for bad in ["", "g1", "g1-i2", "g1-i2-m3-x", "g1-i2-m+3", "g01-i2-m3", "i1-g2-m3"] {

@@ -7,35 +7,40 @@
 use std::io;
 
 use crate::ids::ReplicaId;
-use crate::log::replica::next;
+use crate::log::replica::next_index;
 use crate::raft_types::{LogId, Vote};
 
 /// `Err` describes the violation.
-type Check = Result<(), String>;
+type InvariantResult = Result<(), String>;
 
 /// Turns a violation into an error. It is also a debug assertion, so that no test can overlook it.
 #[track_caller]
-pub(crate) fn enforce(replica: ReplicaId, check: Check) -> io::Result<()> {
+pub(crate) fn enforce(replica: ReplicaId, check: InvariantResult) -> io::Result<()> {
     debug_assert_eq!(check, Ok(()), "replica {replica} violates a Raft invariant");
-    check.map_err(|what| io::Error::other(format!("replica {replica} violates a Raft invariant: {what}")))
+    check.map_err(|violation| {
+        io::Error::other(format!("replica {replica} violates a Raft invariant: {violation}"))
+    })
 }
 
-fn require(holds: bool, violation: impl FnOnce() -> String) -> Check {
-    if holds { Ok(()) } else { Err(violation()) }
+fn require(condition: bool, violation: impl FnOnce() -> String) -> InvariantResult {
+    if condition { Ok(()) } else { Err(violation()) }
 }
 
 /// Entries follow `last` without a gap or an overlap, and their terms do not decrease.
-pub(crate) fn entries_follow(mut last: Option<LogId>, entries: impl IntoIterator<Item = LogId>) -> Check {
+pub(crate) fn entries_follow(
+    mut last: Option<LogId>,
+    entries: impl IntoIterator<Item = LogId>,
+) -> InvariantResult {
     entries.into_iter().try_for_each(|id| {
-        let before = last.replace(id);
-        let follows =
-            id.index == next(&before) && before.is_none_or(|at| at.leader_id.term <= id.leader_id.term);
-        require(follows, || format!("entry {id} cannot follow {before:?}"))
+        let previous = last.replace(id);
+        let follows = id.index == next_index(&previous)
+            && previous.is_none_or(|at| at.leader_id.term <= id.leader_id.term);
+        require(follows, || format!("entry {id} cannot follow {previous:?}"))
     })
 }
 
 /// The term never decreases. Within a term, a vote changes only to the candidate that has won.
-pub(crate) fn vote_advances(old: Option<Vote>, new: Vote) -> Check {
+pub(crate) fn vote_advances(old: Option<Vote>, new: Vote) -> InvariantResult {
     // Term 0 has no election: openraft uses it for a new replica's placeholder vote.
     let Some(old) = old.filter(|old| old.leader_id.term > 0) else { return Ok(()) };
     let has_won = new.committed && !old.committed;
@@ -47,23 +52,27 @@ pub(crate) fn vote_advances(old: Option<Vote>, new: Vote) -> Check {
 
 /// Truncating a log that ends at `last`, so that it ends at `keep`, removes no applied entry. Since only
 /// applied entries are purged, it does not reach into the purged prefix either.
-pub(crate) fn truncation_spares_applied(
+pub(crate) fn truncation_keeps_applied(
     keep: Option<LogId>,
     last: Option<LogId>,
     applied_next: u64,
-) -> Check {
-    let spares = next(&keep) >= applied_next.min(next(&last));
-    require(spares, || format!("truncating after {keep:?} removes applied entries before {applied_next}"))
+) -> InvariantResult {
+    let keeps_applied = next_index(&keep) >= applied_next.min(next_index(&last));
+    require(keeps_applied, || {
+        format!("truncating after {keep:?} removes applied entries before {applied_next}")
+    })
 }
 
 /// Only entries that a snapshot on disk covers are purged.
-pub(crate) fn purge_is_covered(upto: LogId, snapshot: Option<LogId>) -> Check {
-    require(upto.index < next(&snapshot), || format!("purging up to {upto} passes the snapshot {snapshot:?}"))
+pub(crate) fn purge_is_covered(upto: LogId, snapshot: Option<LogId>) -> InvariantResult {
+    require(upto.index < next_index(&snapshot), || {
+        format!("purging up to {upto} passes the snapshot {snapshot:?}")
+    })
 }
 
 /// Installing a snapshot does not move the applied index back.
-pub(crate) fn snapshot_advances(snapshot: Option<LogId>, applied_next: u64) -> Check {
-    let advances = next(&snapshot) >= applied_next;
+pub(crate) fn snapshot_advances(snapshot: Option<LogId>, applied_next: u64) -> InvariantResult {
+    let advances = next_index(&snapshot) >= applied_next;
     require(advances, || format!("snapshot {snapshot:?} lacks applied entries before {applied_next}"))
 }
 
@@ -72,10 +81,10 @@ mod tests {
     use flotilla_proto::raft_v1 as pb;
 
     use super::*;
-    use crate::convert::{log_id_from, vote_from};
+    use crate::convert::{log_id_from_pb, vote_from_pb};
 
     fn id(term: u64, index: u64) -> LogId {
-        log_id_from(&pb::LogId { term, index })
+        log_id_from_pb(&pb::LogId { term, index })
     }
 
     #[test]
@@ -90,8 +99,8 @@ mod tests {
     }
 
     #[test]
-    fn second_vote_in_a_term_is_a_violation_unless_it_is_for_the_winner() {
-        let vote = |term, member, committed| vote_from(&pb::Vote { term, member, committed });
+    fn second_vote_in_term_is_violation_unless_for_winner() {
+        let vote = |term, member, committed| vote_from_pb(&pb::Vote { term, member, committed });
         let after_voting = |new| vote_advances(Some(vote(2, 1, false)), new).is_ok();
         assert_eq!([vote(3, 2, false), vote(2, 1, true), vote(2, 2, true)].map(after_voting), [true; 3]);
         assert_eq!([vote(1, 1, true), vote(2, 2, false)].map(after_voting), [false; 2]);
@@ -99,8 +108,8 @@ mod tests {
     }
 
     #[test]
-    fn applied_entries_are_neither_truncated_nor_undone_nor_purged_without_a_snapshot() {
-        let truncates = |keep| truncation_spares_applied(Some(id(1, keep)), Some(id(1, 9)), 5).is_ok();
+    fn applied_entries_are_protected_from_truncate_install_and_purge() {
+        let truncates = |keep| truncation_keeps_applied(Some(id(1, keep)), Some(id(1, 9)), 5).is_ok();
         assert_eq!([3, 4].map(truncates), [false, true]);
         assert_eq!([3, 4].map(|last| snapshot_advances(Some(id(1, last)), 5).is_ok()), [false, true]);
         assert_eq!([4, 5].map(|upto| purge_is_covered(id(1, upto), Some(id(1, 4))).is_ok()), [true, false]);

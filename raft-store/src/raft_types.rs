@@ -8,13 +8,13 @@ use flotilla_types::MemberId;
 use openraft::alias;
 
 use crate::ids::Peer;
-use crate::runtime::Tokio;
+use crate::runtime::ProcessRuntime;
 use crate::state::state_machine::RaftStateMachineImpl;
 
 /// Where Raft's own tasks and timers run: tokio. Its random numbers (election timeouts) derive from the seed of
 /// the scope that a task was spawned in, and the seeds come from the environment: whatever calls into openraft and
 /// makes it spawn does so inside `Runtime::scope`.
-pub(crate) type Runtime = openraft::rt::deterministic_rng::DeterministicRng<Tokio>;
+pub(crate) type Runtime = openraft::rt::deterministic_rng::DeterministicRng<ProcessRuntime>;
 
 openraft::declare_raft_types!(
     /// openraft's type parameters.
@@ -44,13 +44,13 @@ pub(crate) struct Commands {
     /// An encoded `CommandBatch`.
     pub batch: Bytes,
     /// The rows that its last command brings, as [`crate::DataEngine::build_sst`] made them; empty: none.
-    pub table: Bytes,
+    pub sst: Bytes,
 }
 
 impl Commands {
     /// How many bytes it has.
     pub fn len(&self) -> usize {
-        self.batch.len() + self.table.len()
+        self.batch.len() + self.sst.len()
     }
 }
 

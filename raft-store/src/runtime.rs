@@ -9,9 +9,9 @@ use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
 /// Where openraft's tasks run.
 #[derive(Debug)]
-pub(crate) struct Tokio(TokioRuntime);
+pub(crate) struct ProcessRuntime(TokioRuntime);
 
-impl AsyncRuntime for Tokio {
+impl AsyncRuntime for ProcessRuntime {
     type JoinError = tokio::task::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = tokio::task::JoinHandle<T>;
     type Sleep = tokio::time::Sleep;

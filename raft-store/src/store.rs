@@ -23,24 +23,26 @@ use tokio::time::Instant;
 use crate::blocking::blocking;
 use crate::disk::{Disk, RocksDisk, RocksOptions};
 use crate::error::StoreError;
-use crate::files::{Files, Lock, SystemFiles, create_dir_durably, sync_name, tree_bytes, write_durably};
+use crate::files::{
+    FileLock, FileSystem, OsFileSystem, create_dir_durably, dir_size_bytes, sync_parent_dir, write_durably,
+};
 use crate::group::heartbeat;
 use crate::ids::ReplicaId;
 use crate::log::engine::LogEngine;
 use crate::log::keys::LogKey;
-use crate::log::record::{BatchSequence, Destroyed, Format, seal, unseal};
+use crate::log::record::{BatchSequence, FormatVersion, ReplicaTombstone, decode_record, encode_record};
 use crate::log::sync_marker::SyncMarker;
-use crate::log::writer::{LogWriter, Writer};
+use crate::log::writer::{LogWriter, LogWriterMode};
 use crate::state::dir::ReplicaDir;
 use crate::transport::coalesced_heartbeat::sender::HeartbeatSenders;
-use crate::transport::peer_client::Addresses;
+use crate::transport::peer_client::NodeAddresses;
 use flotilla_env::RateLimiter;
 
 /// The only data format that this build reads and writes. Formats 1 to 3 were never released.
-const FORMAT: u32 = 4;
-const IDENTITY: &str = "identity";
+const FORMAT_VERSION: u32 = 4;
+const IDENTITY_FILE: &str = "identity";
 /// The directory with one for each replica.
-const DATA: &str = "data";
+const DATA_DIR: &str = "data";
 /// The longest wait of a snapshot chunk for the rate limiter. The receiver gives up on a stream that is silent for long.
 const SNAPSHOT_CHUNK_WAIT_MAX: Duration = Duration::from_secs(3);
 
@@ -56,14 +58,14 @@ pub struct StoreOptions {
     /// The databases and files; RocksDB and the system's with default options if not said otherwise.
     pub disk: Arc<dyn Disk>,
     /// Who writes the log.
-    pub writer: Writer,
+    pub writer_mode: LogWriterMode,
 }
 
 impl StoreOptions {
     /// RocksDB in `dir`.
     pub fn new(dir: impl Into<PathBuf>, cluster: ClusterId, node: NodeId) -> Self {
         let disk = Arc::new(RocksDisk::new(&RocksOptions::default()));
-        Self { dir: dir.into(), cluster, node, disk, writer: Writer::Thread }
+        Self { dir: dir.into(), cluster, node, disk, writer_mode: LogWriterMode::Thread }
     }
 }
 
@@ -103,13 +105,13 @@ pub struct Store {
     // The writer stops before the log closes, and the directory is given up last.
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) log: Arc<dyn LogEngine>,
-    pub(crate) throttle: RateLimiter,
-    pub(crate) addresses: Arc<Addresses>,
+    pub(crate) snapshot_limiter: RateLimiter,
+    pub(crate) addresses: Arc<NodeAddresses>,
     pub(crate) heartbeat_senders: Arc<HeartbeatSenders>,
     /// Its leaders count their heartbeats from here.
-    pub(crate) since: Instant,
-    open: Mutex<BTreeSet<ReplicaId>>,
-    _lock: Lock,
+    pub(crate) heartbeat_origin: Instant,
+    open_replicas: Mutex<BTreeSet<ReplicaId>>,
+    _lock: FileLock,
 }
 
 impl std::fmt::Debug for Store {
@@ -137,39 +139,40 @@ impl Store {
         };
         let files = options.disk.files();
         create_dir_durably(files, &dir).map_err(failed("create data directory"))?;
-        let lock = lock(files, &dir)?;
+        let lock = lock_dir(files, &dir)?;
         let identity = match read_identity(files, &dir)? {
             Some(identity) => check_identity(&dir, identity, &options)?,
             None => create_identity(&dir, &options, DiskId(env.random.next_u64()))?,
         };
-        let (log, mark, round) = open_log(&dir, &*options.disk)?;
-        let writer = LogWriter::start(log.clone(), Some(mark), round, options.writer, &options.disk, env)
-            .map_err(failed("start the log's writer for"))?;
-        let data = dir.join(DATA);
+        let (log, marker, sequence) = open_log(&dir, &*options.disk)?;
+        let writer =
+            LogWriter::start(log.clone(), Some(marker), sequence, options.writer_mode, &options.disk, env)
+                .map_err(failed("start the log's writer for"))?;
+        let data = dir.join(DATA_DIR);
         files.create_dir_all(&data).map_err(failed("create the replicas' directory in"))?;
-        sync_name(files, &data).map_err(failed("sync"))?;
+        sync_parent_dir(files, &data).map_err(failed("sync"))?;
         Ok(Arc::new(Self {
             dir,
             identity,
             disk: options.disk,
             writer: Arc::new(writer),
             log,
-            throttle: RateLimiter::new(0).with_max_wait(SNAPSHOT_CHUNK_WAIT_MAX),
+            snapshot_limiter: RateLimiter::new(0).with_max_wait(SNAPSHOT_CHUNK_WAIT_MAX),
             addresses: Arc::default(),
             heartbeat_senders: Arc::default(),
-            since: last_moment(&*env.clock),
-            open: Mutex::default(),
+            heartbeat_origin: heartbeat_origin(&*env.clock),
+            open_replicas: Mutex::default(),
             _lock: lock,
         }))
     }
 
     /// Limits how fast this node's replicas send snapshots, all together; 0: not at all.
-    pub fn throttle_snapshots(&self, bytes_per_second: u64) {
-        self.throttle.set_rate(bytes_per_second);
+    pub fn set_snapshot_rate_limit(&self, bytes_per_second: u64) {
+        self.snapshot_limiter.set_rate(bytes_per_second);
     }
 
     /// Tells this node's replicas where other nodes are reached now: that counts, not what their groups' members remember.
-    pub fn know_addresses(&self, addresses: impl IntoIterator<Item = (NodeId, String)>) {
+    pub fn update_addresses(&self, addresses: impl IntoIterator<Item = (NodeId, String)>) {
         self.addresses.write().extend(addresses);
     }
 
@@ -179,13 +182,13 @@ impl Store {
     }
 
     /// The identity in `dir` without opening it; none if the directory is new.
-    pub fn peek(dir: &Path) -> Result<Option<DiskIdentity>, StoreError> {
-        read_identity(&SystemFiles, dir)
+    pub fn peek_identity(dir: &Path) -> Result<Option<DiskIdentity>, StoreError> {
+        read_identity(&OsFileSystem, dir)
     }
 
     /// The replicas that were made on this disk and not destroyed.
     pub fn replicas(&self) -> Result<Vec<ReplicaId>, StoreError> {
-        let (start, end) = LogKey::states();
+        let (start, end) = LogKey::state_range();
         let mut found = Vec::new();
         let scan = self.log.scan(&start, &end, &mut |key, _| {
             if let Some(LogKey::State(replica)) = LogKey::decode(key) {
@@ -199,8 +202,8 @@ impl Store {
 
     /// The replicas of which anything is on this disk: [`Store::replicas`], and those whose data the log has forgotten. The latter cannot be
     /// opened, only destroyed.
-    pub fn remains(&self) -> Result<BTreeSet<ReplicaId>, StoreError> {
-        let data = self.dir.join(DATA);
+    pub fn replicas_on_disk(&self) -> Result<BTreeSet<ReplicaId>, StoreError> {
+        let data = self.dir.join(DATA_DIR);
         let listed = self.disk.files().list(&data);
         let listed = listed.map_err(|source| StoreError::io(format!("list {}", data.display()), source))?;
         Ok(listed.iter().filter_map(|entry| entry.name.parse().ok()).chain(self.replicas()?).collect())
@@ -209,12 +212,12 @@ impl Store {
     /// Whether a replica was removed from this disk: then it is never made again. The log says so, for all else that
     /// knows of members may be older than the removal, the caller's own notes after a power cut included.
     pub fn is_destroyed(&self, replica: ReplicaId) -> Result<bool, StoreError> {
-        let key = LogKey::Destroyed(replica).encode();
+        let key = LogKey::Tombstone(replica).encode();
         let stored = self.log.get(&key).and_then(|stored| match stored {
-            Some(stored) => unseal::<Destroyed>(&key, &stored).map(|_| true),
+            Some(stored) => decode_record::<ReplicaTombstone>(&key, &stored).map(|_| true),
             None => Ok(false),
         });
-        stored.map_err(|error| StoreError::stored(format!("the log's note on replica {replica}"), error))
+        stored.map_err(|error| StoreError::from_io(format!("the log's note on replica {replica}"), error))
     }
 
     /// Removes what a replica has on this disk, and leaves a note that it was here. It must have been shut down. A
@@ -227,30 +230,30 @@ impl Store {
         let path = self.replica_path(replica);
         let removed = blocking(|| match self.disk.files().remove_dir_all(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => sync_name(self.disk.files(), &path),
+            _ => sync_parent_dir(self.disk.files(), &path),
         });
         removed.map_err(failed)?;
-        let entries = LogKey::entries(replica);
-        let note = LogKey::Destroyed(replica).encode();
-        let value = seal(&note, &Destroyed {});
-        let mut rows = vec![
-            WriteOp::Put { key: note.into(), value },
+        let entries = LogKey::entry_ranges(replica);
+        let tombstone_key = LogKey::Tombstone(replica).encode();
+        let value = encode_record(&tombstone_key, &ReplicaTombstone {});
+        let mut ops = vec![
+            WriteOp::Put { key: tombstone_key.into(), value },
             WriteOp::Delete { key: LogKey::State(replica).encode().into() },
         ];
-        let gone =
+        let delete_range =
             |(start, end): (Vec<u8>, Vec<u8>)| WriteOp::DeleteRange { start: start.into(), end: end.into() };
-        rows.extend(entries.map(gone));
-        self.writer.write(rows).await.map_err(failed)
+        ops.extend(entries.map(delete_range));
+        self.writer.write(ops).await.map_err(failed)
     }
 
     /// How many bytes the log takes on disk, about.
     pub fn log_bytes(&self) -> u64 {
-        self.log.bytes()
+        self.log.size_bytes()
     }
 
     /// How many bytes all files of the directory take together.
     pub fn directory_bytes(&self) -> u64 {
-        blocking(|| tree_bytes(self.disk.files(), &self.dir))
+        blocking(|| dir_size_bytes(self.disk.files(), &self.dir))
     }
 
     /// Whether a write to the log has failed: then no replica of this node will ever be of use, until the directory is
@@ -265,8 +268,8 @@ impl Store {
     }
 
     /// A moment about `wait` from now at which this node wakes anyway, for its heartbeats.
-    pub fn moment_in(&self, wait: Duration) -> Instant {
-        heartbeat::moment_in(self.since, wait)
+    pub fn aligned_deadline(&self, wait: Duration) -> Instant {
+        heartbeat::aligned_deadline(self.heartbeat_origin, wait)
     }
 
     /// The disk below.
@@ -280,7 +283,7 @@ impl Store {
     }
 
     pub(crate) fn replica_path(&self, replica: ReplicaId) -> PathBuf {
-        self.dir.join(DATA).join(replica.to_string())
+        self.dir.join(DATA_DIR).join(replica.to_string())
     }
 
     /// Whether a replica's data is on this disk.
@@ -289,52 +292,56 @@ impl Store {
     }
 
     /// Claims a replica for one `Group`.
-    pub(crate) fn claim(self: &Arc<Self>, replica: ReplicaId) -> Result<Claim, StoreError> {
-        match self.open.lock().insert(replica) {
-            true => Ok(Claim { store: self.clone(), replica }),
-            false => Err(StoreError::Open(replica)),
+    pub(crate) fn claim(self: &Arc<Self>, replica: ReplicaId) -> Result<ReplicaClaim, StoreError> {
+        match self.open_replicas.lock().insert(replica) {
+            true => Ok(ReplicaClaim { store: self.clone(), replica }),
+            false => Err(StoreError::AlreadyOpen(replica)),
         }
     }
 }
 
 /// A replica that is open; given up when dropped.
-pub(crate) struct Claim {
+pub(crate) struct ReplicaClaim {
     store: Arc<Store>,
     replica: ReplicaId,
 }
 
-impl Drop for Claim {
+impl Drop for ReplicaClaim {
     fn drop(&mut self) {
-        self.store.open.lock().remove(&self.replica);
+        self.store.open_replicas.lock().remove(&self.replica);
     }
 }
 
 /// A moment that is the same for all nodes of a machine: they wake together for their heartbeats, and answer each other at once.
-fn last_moment(clock: &dyn Clock) -> Instant {
+fn heartbeat_origin(clock: &dyn Clock) -> Instant {
     // Also with other settings than the default.
-    let passed = clock.now_ms() % (10 * heartbeat::INTERVAL.as_millis() as u64);
-    let (now, passed) = (Instant::now(), Duration::from_millis(passed));
-    now.checked_sub(passed).unwrap_or(now)
+    let elapsed = clock.now_ms() % (10 * heartbeat::IDLE_INTERVAL.as_millis() as u64);
+    let (now, elapsed) = (Instant::now(), Duration::from_millis(elapsed));
+    now.checked_sub(elapsed).unwrap_or(now)
 }
 
-fn lock(files: &dyn Files, dir: &Path) -> Result<Lock, StoreError> {
+fn lock_dir(files: &dyn FileSystem, dir: &Path) -> Result<FileLock, StoreError> {
     let path = dir.join("LOCK");
     let held = files.lock(&path);
     let held = held.map_err(|source| StoreError::io(format!("lock {}", path.display()), source))?;
     held.ok_or_else(|| StoreError::Locked { dir: dir.to_owned() })
 }
 
-fn read_identity(files: &dyn Files, dir: &Path) -> Result<Option<DiskIdentity>, StoreError> {
-    let path = dir.join(IDENTITY);
-    let corrupt = |error| StoreError::stored(path.display(), error);
+fn read_identity(files: &dyn FileSystem, dir: &Path) -> Result<Option<DiskIdentity>, StoreError> {
+    let path = dir.join(IDENTITY_FILE);
+    let corrupt = |error| StoreError::from_io(path.display(), error);
     let stored = match files.read(&path) {
         Ok(bytes) => Bytes::from(bytes),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(StoreError::io(format!("read {}", path.display()), source)),
     };
-    let stored: StoredIdentity = unseal(IDENTITY.as_bytes(), &stored).map_err(corrupt)?;
-    if stored.format != FORMAT {
-        return Err(StoreError::Format { dir: dir.to_owned(), found: stored.format, known: FORMAT });
+    let stored: StoredIdentity = decode_record(IDENTITY_FILE.as_bytes(), &stored).map_err(corrupt)?;
+    if stored.format != FORMAT_VERSION {
+        return Err(StoreError::UnsupportedFormat {
+            dir: dir.to_owned(),
+            found: stored.format,
+            supported: FORMAT_VERSION,
+        });
     }
     Ok(Some(DiskIdentity {
         format: stored.format,
@@ -353,7 +360,7 @@ fn check_identity(
         return Ok(found);
     }
     let name = |cluster, node| format!("node {node} of cluster {cluster}");
-    Err(StoreError::Foreign {
+    Err(StoreError::IdentityMismatch {
         dir: dir.to_owned(),
         found: name(found.cluster, found.node),
         expected: name(options.cluster, options.node),
@@ -363,8 +370,8 @@ fn check_identity(
 fn create_identity(dir: &Path, options: &StoreOptions, disk: DiskId) -> Result<DiskIdentity, StoreError> {
     // The identity is written last but for `data`: where only that is missing, the creation was interrupted.
     let files = options.disk.files();
-    if files.is_dir(&dir.join(DATA)) {
-        let detail = format!("it holds data and no file {IDENTITY}");
+    if files.is_dir(&dir.join(DATA_DIR)) {
+        let detail = format!("it holds data and no file {IDENTITY_FILE}");
         return Err(StoreError::corrupt(format!("data directory {}", dir.display()), detail));
     }
     if files.is_dir(&dir.join("log")) {
@@ -375,14 +382,19 @@ fn create_identity(dir: &Path, options: &StoreOptions, disk: DiskId) -> Result<D
     let failed = |what: &'static str| {
         move |source| StoreError::io(format!("create {what} in {}", dir.display()), source)
     };
-    options.disk.open_log(&dir.join("log")).and_then(|log| first_round(&*log)).map_err(failed("a log"))?;
+    options
+        .disk
+        .open_log(&dir.join("log"))
+        .and_then(|log| write_format_version(&*log))
+        .map_err(failed("a log"))?;
     drop(SyncMarker::create(files, &dir.join("mark")).map_err(failed("the log's mark"))?);
-    let identity = DiskIdentity { format: FORMAT, cluster: options.cluster, node: options.node, disk };
+    let identity =
+        DiskIdentity { format: FORMAT_VERSION, cluster: options.cluster, node: options.node, disk };
     write_identity(files, dir, identity).map_err(failed("an identity"))?;
     Ok(identity)
 }
 
-fn write_identity(files: &dyn Files, dir: &Path, identity: DiskIdentity) -> io::Result<()> {
+fn write_identity(files: &dyn FileSystem, dir: &Path, identity: DiskIdentity) -> io::Result<()> {
     let stored = StoredIdentity {
         format: identity.format,
         cluster_high: (identity.cluster.0 >> 64) as u64,
@@ -390,13 +402,13 @@ fn write_identity(files: &dyn Files, dir: &Path, identity: DiskIdentity) -> io::
         node: identity.node.get(),
         disk: identity.disk.get(),
     };
-    write_durably(files, &dir.join(IDENTITY), &seal(IDENTITY.as_bytes(), &stored))
+    write_durably(files, &dir.join(IDENTITY_FILE), &encode_record(IDENTITY_FILE.as_bytes(), &stored))
 }
 
-fn first_round(log: &dyn LogEngine) -> io::Result<()> {
+fn write_format_version(log: &dyn LogEngine) -> io::Result<()> {
     let mut batch = flotilla_types::WriteBatch::default();
     let key = LogKey::Format.encode();
-    let value = seal(&key, &Format { version: FORMAT });
+    let value = encode_record(&key, &FormatVersion { version: FORMAT_VERSION });
     batch.put(key, value);
     log.write(batch)
 }
@@ -406,35 +418,36 @@ type OpenLog = (Arc<dyn LogEngine>, SyncMarker, u64);
 /// Opens the log and compares it with its mark.
 fn open_log(dir: &Path, disk: &dyn Disk) -> Result<OpenLog, StoreError> {
     let path = dir.join("log");
-    let corrupt = |error: io::Error| StoreError::stored(format!("the log in {}", path.display()), error);
+    let corrupt = |error: io::Error| StoreError::from_io(format!("the log in {}", path.display()), error);
     // The mark was made before the identity: a directory without it is incomplete.
-    let mark_failed = |error: io::Error| {
+    let marker_failed = |error: io::Error| {
         let kind = match error.kind() {
             io::ErrorKind::NotFound => io::ErrorKind::InvalidData,
             kind => kind,
         };
-        StoreError::stored(format!("the log's mark in {}", dir.display()), io::Error::new(kind, error))
+        StoreError::from_io(format!("the log's mark in {}", dir.display()), io::Error::new(kind, error))
     };
-    let (mark, marked) = SyncMarker::open(disk.files(), &dir.join("mark")).map_err(mark_failed)?;
+    let (marker, marked) = SyncMarker::open(disk.files(), &dir.join("mark")).map_err(marker_failed)?;
     let log = disk.open_log(&path).map_err(corrupt)?;
     let key = LogKey::Format.encode();
     let format = log.get(&key).map_err(corrupt)?;
-    let key_round = LogKey::BatchSequence.encode();
-    let round = log.get(&key_round).map_err(corrupt)?;
-    let recovered = match round {
-        Some(stored) => unseal::<BatchSequence>(&key_round, &stored).map_err(corrupt)?.number,
+    let sequence_key = LogKey::BatchSequence.encode();
+    let sequence = log.get(&sequence_key).map_err(corrupt)?;
+    let recovered = match sequence {
+        Some(stored) => decode_record::<BatchSequence>(&sequence_key, &stored).map_err(corrupt)?.number,
         None => 0,
     };
-    let version = format.map(|stored| unseal::<Format>(&key, &stored)).transpose().map_err(corrupt)?;
+    let version =
+        format.map(|stored| decode_record::<FormatVersion>(&key, &stored)).transpose().map_err(corrupt)?;
     if recovered < marked || version.is_none() {
-        return Err(StoreError::Rot { dir: path.clone(), recovered, marked });
+        return Err(StoreError::LogCorrupted { dir: path.clone(), recovered, marked });
     }
     match version.map_or(0, |format| format.version) {
-        FORMAT => {
-            mark.repair(recovered).map_err(mark_failed)?;
-            Ok((log, mark, recovered))
+        FORMAT_VERSION => {
+            marker.repair(recovered).map_err(marker_failed)?;
+            Ok((log, marker, recovered))
         }
-        found => Err(StoreError::Format { dir: path.clone(), found, known: FORMAT }),
+        found => Err(StoreError::UnsupportedFormat { dir: path.clone(), found, supported: FORMAT_VERSION }),
     }
 }
 
@@ -443,12 +456,13 @@ mod tests {
     use super::*;
 
     /// Other formats, and the advice that the refusal must give for each.
-    const OTHERS: [(u32, &str); 2] = [(FORMAT - 1, "dump"), (FORMAT + 1, "newer version")];
+    const UNSUPPORTED_FORMATS: [(u32, &str); 2] =
+        [(FORMAT_VERSION - 1, "dump"), (FORMAT_VERSION + 1, "newer version")];
 
     fn assert_refused(options: StoreOptions, format: u32, advice: &str) {
         let error = Store::open(options, &Environment::real()).expect_err("another format");
         assert!(
-            matches!(error, StoreError::Format { found, known: FORMAT, .. } if found == format),
+            matches!(error, StoreError::UnsupportedFormat { found, supported: FORMAT_VERSION, .. } if found == format),
             "{error}"
         );
         assert!(error.to_string().contains(advice), "{error}");
@@ -456,26 +470,26 @@ mod tests {
 
     #[test]
     fn directory_of_another_format_is_refused_and_left_unchanged() {
-        for (format, advice) in OTHERS {
+        for (format, advice) in UNSUPPORTED_FORMATS {
             let dir = tempfile::tempdir().expect("temporary directory");
             let other = StoredIdentity { format, node: 1, disk: 5, ..StoredIdentity::default() };
-            let other = seal(IDENTITY.as_bytes(), &other);
-            std::fs::write(dir.path().join(IDENTITY), &other).expect("write");
+            let other = encode_record(IDENTITY_FILE.as_bytes(), &other);
+            std::fs::write(dir.path().join(IDENTITY_FILE), &other).expect("write");
             assert_refused(StoreOptions::new(dir.path(), ClusterId(0), NodeId(1)), format, advice);
-            assert_eq!(std::fs::read(dir.path().join(IDENTITY)).expect("read"), other);
+            assert_eq!(std::fs::read(dir.path().join(IDENTITY_FILE)).expect("read"), other);
             assert!(!dir.path().join("log").exists() && !dir.path().join("data").exists());
         }
     }
 
     #[test]
     fn log_of_another_format_is_refused() {
-        for (version, advice) in OTHERS {
+        for (version, advice) in UNSUPPORTED_FORMATS {
             let dir = tempfile::tempdir().expect("temporary directory");
             let options = StoreOptions::new(dir.path(), ClusterId(7), NodeId(1));
             create_identity(dir.path(), &options, DiskId(5)).expect("a new directory");
             let log = options.disk.open_log(&dir.path().join("log")).expect("its log");
             let (key, mut batch) = (LogKey::Format.encode(), flotilla_types::WriteBatch::default());
-            let format = seal(&key, &Format { version });
+            let format = encode_record(&key, &FormatVersion { version });
             batch.put(key, format);
             log.write(batch).expect("write");
             drop(log);

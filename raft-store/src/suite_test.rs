@@ -12,32 +12,33 @@ use openraft::{RaftLogReader, StorageError};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
-use crate::convert::vote_from;
+use crate::convert::vote_from_pb;
 use crate::ids::ReplicaId;
-use crate::log::replica::{ReplicaLog, read_state};
+use crate::log::replica::{ReplicaLog, read_log_record};
 use crate::log::store::LogStore;
-use crate::log::writer::Done;
+use crate::log::writer::Completion;
 use crate::raft_types::{C, Entry, LogId, Payload, Runtime, SnapshotMeta};
 use crate::state::dir::ReplicaDir;
 use crate::state::snapshot::StoredSnapshot;
 use crate::state::state_machine::RaftStateMachineImpl;
 use crate::state::view::Replica;
 use crate::store::{Store, StoreOptions};
-use crate::test_machine::Kv;
+use crate::test_machine::TestKv;
 
-struct Builder {
-    tail_bytes_max: usize,
+struct TestStoreBuilder {
+    entry_cache_bytes_max: usize,
     allows_gaps: bool,
 }
 
 /// A builder for openraft's suite, which leaves gaps in the log.
-fn suite(tail_bytes_max: usize) -> Builder {
-    Builder { tail_bytes_max, allows_gaps: true }
+fn suite_builder(entry_cache_bytes_max: usize) -> TestStoreBuilder {
+    TestStoreBuilder { entry_cache_bytes_max, allows_gaps: true }
 }
 
-const STRICT: Builder = Builder { tail_bytes_max: 1 << 20, allows_gaps: false };
+const STRICT_BUILDER: TestStoreBuilder =
+    TestStoreBuilder { entry_cache_bytes_max: 1 << 20, allows_gaps: false };
 
-impl StoreBuilder<C, LogStore, RaftStateMachineImpl, (TempDir, Arc<Store>)> for Builder {
+impl StoreBuilder<C, LogStore, RaftStateMachineImpl, (TempDir, Arc<Store>)> for TestStoreBuilder {
     async fn build(
         &self,
     ) -> Result<((TempDir, Arc<Store>), LogStore, RaftStateMachineImpl), StorageError<C>> {
@@ -45,9 +46,9 @@ impl StoreBuilder<C, LogStore, RaftStateMachineImpl, (TempDir, Arc<Store>)> for 
         let options = StoreOptions::new(dir.path(), ClusterId(7), NodeId(1));
         let store = Store::open(options, &Environment::real()).expect("store");
         let id = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(1) };
-        let log = ReplicaLog::open(id, store.log.clone(), store.writer.clone(), self.tail_bytes_max);
+        let log = ReplicaLog::open(id, store.log.clone(), store.writer.clone(), self.entry_cache_bytes_max);
         let (replica_dir, db) = ReplicaDir::open(store.replica_path(id), store.disk.clone()).expect("data");
-        let mut replica = Replica::<Kv>::open(id, (), replica_dir, db).expect("replica");
+        let mut replica = Replica::<TestKv>::open(id, (), replica_dir, db).expect("replica");
         replica.allows_gaps = self.allows_gaps;
         let log = Arc::new(log.expect("log"));
         let log_store = LogStore { log: log.clone(), checked_against: None };
@@ -56,13 +57,13 @@ impl StoreBuilder<C, LogStore, RaftStateMachineImpl, (TempDir, Arc<Store>)> for 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn openrafts_storage_suite_with_a_tail() {
-    Runtime::scope(1, Suite::test_all(suite(1 << 20))).await.expect("suite");
+async fn openraft_storage_suite_passes_with_entry_cache() {
+    Runtime::scope(1, Suite::test_all(suite_builder(1 << 20))).await.expect("suite");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn openrafts_storage_suite_without_a_tail() {
-    Runtime::scope(1, Suite::test_all(suite(0))).await.expect("suite");
+async fn openraft_storage_suite_passes_without_entry_cache() {
+    Runtime::scope(1, Suite::test_all(suite_builder(0))).await.expect("suite");
 }
 
 fn entry(index: u64) -> Entry {
@@ -71,10 +72,10 @@ fn entry(index: u64) -> Entry {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gap_is_neither_read_nor_applied() {
-    let (_store, mut log, mut machine) = STRICT.build().await.expect("build");
-    log.log.append([entry(0)], Done::Nobody);
-    log.log.append([entry(2), entry(3)], Done::Nobody);
+async fn log_gap_is_neither_read_nor_applied() {
+    let (_store, mut log, mut machine) = STRICT_BUILDER.build().await.expect("build");
+    log.log.append([entry(0)], Completion::None);
+    log.log.append([entry(2), entry(3)], Completion::None);
     let read: Vec<_> = log.entries_stream(0..4).await.collect().await;
     assert!(matches!(&read[..], [Err(_)]), "{read:?}");
     assert!(log.limited_get_log_entries(1, 4).await.is_err());
@@ -88,37 +89,37 @@ async fn a_gap_is_neither_read_nor_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vote_is_synced_and_its_success_comes_with_the_next_entry() {
-    let (store, log, _machine) = STRICT.build().await.expect("build");
+async fn vote_is_synced_and_committed_flag_rides_on_next_batch() {
+    let (store, log, _machine) = STRICT_BUILDER.build().await.expect("build");
     let id = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(1) };
     let vote = |committed| pb::Vote { term: 2, member: 3, committed };
-    let stored = || read_state(&*store.1.log, id).expect("it can be read").and_then(|state| state.vote);
+    let stored = || read_log_record(&*store.1.log, id).expect("it can be read").and_then(|state| state.vote);
     for committed in [false, true] {
-        log.log.save_vote(vote_from(&vote(committed))).await.expect("saved");
+        log.log.save_vote(vote_from_pb(&vote(committed))).await.expect("saved");
         assert_eq!(stored(), Some(vote(false)));
-        assert_eq!(log.log.bounds().vote, Some(vote_from(&vote(committed))));
+        assert_eq!(log.log.bounds().vote, Some(vote_from_pb(&vote(committed))));
     }
-    log.log.append([entry(0)], Done::Nobody);
+    log.log.append([entry(0)], Completion::None);
     // What was queued before is on disk as well then.
     store.1.writer.write(Vec::new()).await.expect("written");
     assert_eq!(stored(), Some(vote(true)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_received_snapshot_is_checked_before_it_is_kept() {
-    let (_store, _log, mut machine) = suite(0).build().await.expect("build");
+async fn verify_rejects_mismatched_or_incomplete_snapshot() {
+    let (_store, _log, mut machine) = suite_builder(0).build().await.expect("build");
     machine.apply(stream::iter([Ok((entry(0), None))])).await.expect("apply");
     let snapshot = machine.replica.build_snapshot().expect("a snapshot");
     machine.replica.verify_snapshot(&snapshot, &CancellationToken::new()).expect("sound");
     let copy = |name: &str, meta| {
         let path = machine.replica.dir().path().join(name);
-        crate::state::dir::copy_database(&crate::files::SystemFiles, snapshot.path(), &path).expect("copy");
+        crate::state::dir::copy_database(&crate::files::OsFileSystem, snapshot.path(), &path).expect("copy");
         StoredSnapshot { meta, guard: machine.replica.dir().guard(path) }
     };
     let other =
         copy("tmp-other", SnapshotMeta { last_log_id: Some(entry(1).log_id), ..snapshot.meta.clone() });
     assert!(machine.replica.verify_snapshot(&other, &CancellationToken::new()).is_err(), "another moment");
-    let rotten = copy("tmp-rotten", snapshot.meta.clone());
-    std::fs::remove_file(rotten.path().join("CURRENT")).expect("remove");
-    assert!(machine.replica.verify_snapshot(&rotten, &CancellationToken::new()).is_err(), "incomplete");
+    let corrupt = copy("tmp-rotten", snapshot.meta.clone());
+    std::fs::remove_file(corrupt.path().join("CURRENT")).expect("remove");
+    assert!(machine.replica.verify_snapshot(&corrupt, &CancellationToken::new()).is_err(), "incomplete");
 }

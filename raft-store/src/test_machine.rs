@@ -4,7 +4,7 @@
 //! Nothing in the server refers to it, so the linker drops it.
 
 use bytes::Bytes;
-use flotilla_types::state_machine::Bulk;
+use flotilla_types::state_machine::Sideloaded;
 use flotilla_types::{EngineError, Hints, Reader, StateMachine, Txn, Wire};
 
 /// What to do with a key.
@@ -12,7 +12,7 @@ use flotilla_types::{EngineError, Hints, Reader, StateMachine, Txn, Wire};
 pub struct Command {
     /// One of the constants.
     #[prost(uint32, tag = "1")]
-    pub what: u32,
+    pub op: u32,
     /// The key.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
@@ -33,22 +33,22 @@ pub const PANIC: u32 = 2;
 /// Fails in apply, as a broken disk would.
 pub const FAIL: u32 = 3;
 /// Declares every row under `dead/` garbage.
-pub const BURY: u32 = 4;
+pub const MARK_GARBAGE: u32 = 4;
 
-/// Stores as many rows under a key as the value has bytes: [`FILL_ROW_BYTES`] of noise each.
+/// Stores as many rows under a key as the value has bytes: [`FILL_VALUE_BYTES`] of noise each.
 pub const FILL: u32 = 5;
 /// The same, parted from its rows.
-pub const FILLED: u32 = 6;
+pub const FILL_SIDELOADED: u32 = 6;
 /// How long each row of [`FILL`] is.
-pub const FILL_ROW_BYTES: usize = 1000;
+pub const FILL_VALUE_BYTES: usize = 1000;
 
 /// A command without its noise.
-pub fn command(what: u32, key: &str, value: impl Into<Bytes>) -> Command {
-    Command { what, key: Bytes::copy_from_slice(key.as_bytes()), value: value.into(), inner: None }
+pub fn command(op: u32, key: &str, value: impl Into<Bytes>) -> Command {
+    Command { op, key: Bytes::copy_from_slice(key.as_bytes()), value: value.into(), inner: None }
 }
 
 /// Bytes that no compression makes fewer, others for each `seed`.
-pub fn noise(seed: u64, len: usize) -> Vec<u8> {
+pub fn incompressible_bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = || {
         state ^= state << 13;
@@ -85,7 +85,7 @@ pub enum Query {
 
 /// What is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum QueryResponse {
     /// A value.
     Value(Option<Bytes>),
     /// A number.
@@ -94,90 +94,90 @@ pub enum Answer {
 
 /// The machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Kv {
+pub struct TestKv {
     applied: u64,
-    buried: u64,
+    gc_epoch: u64,
 }
 
-const STATE: &[u8] = b"\x01state";
+const STATE_KEY: &[u8] = b"\x01state";
 
-impl Kv {
+impl TestKv {
     /// How many commands were applied.
     pub fn applied(&self) -> u64 {
         self.applied
     }
 
-    fn save(&self, rows: &mut Txn<'_>) {
-        rows.put(STATE, [self.applied.to_be_bytes(), self.buried.to_be_bytes()].concat());
+    fn save(&self, txn: &mut Txn<'_>) {
+        txn.put(STATE_KEY, [self.applied.to_be_bytes(), self.gc_epoch.to_be_bytes()].concat());
     }
 }
 
-fn filling(command: &Command) -> Vec<(Bytes, Bytes)> {
-    let filled = |n: usize| {
-        let key = [&row(&command.key)[..], format!("/{n:06}").as_bytes()].concat();
-        (key.into(), noise(n as u64, FILL_ROW_BYTES).into())
+fn fill_pairs(command: &Command) -> Vec<(Bytes, Bytes)> {
+    let pair = |n: usize| {
+        let key = [&storage_key(&command.key)[..], format!("/{n:06}").as_bytes()].concat();
+        (key.into(), incompressible_bytes(n as u64, FILL_VALUE_BYTES).into())
     };
-    (0..command.value.len()).map(filled).collect()
+    (0..command.value.len()).map(pair).collect()
 }
 
-fn row(key: &[u8]) -> Vec<u8> {
+fn storage_key(key: &[u8]) -> Vec<u8> {
     [b"k", key].concat()
 }
 
-impl Hints<Command, Query> for Kv {
-    fn split_sideloaded(&self, command: &Command, bytes_min: usize) -> Option<Bulk<Command>> {
-        let is_much = command.what == FILL && command.value.len() * FILL_ROW_BYTES >= bytes_min;
-        let parted = Command { what: FILLED, ..command.clone() };
-        is_much.then(|| Bulk { command: parted, rows: filling(command) })
+impl Hints<Command, Query> for TestKv {
+    fn split_sideloaded(&self, command: &Command, bytes_min: usize) -> Option<Sideloaded<Command>> {
+        let is_large = command.op == FILL && command.value.len() * FILL_VALUE_BYTES >= bytes_min;
+        let stripped = Command { op: FILL_SIDELOADED, ..command.clone() };
+        is_large.then(|| Sideloaded { command: stripped, pairs: fill_pairs(command) })
     }
 
     fn is_sideloaded(command: &Command) -> bool {
-        command.what == FILLED
+        command.op == FILL_SIDELOADED
     }
 }
 
-impl StateMachine for Kv {
+impl StateMachine for TestKv {
     type Options = ();
     type Command = Command;
     type Response = Response;
     type Query = Query;
-    type Answer = Answer;
+    type QueryResult = QueryResponse;
     type Action = ();
     type Outcome = ();
 
-    fn open(_: &(), rows: &dyn Reader) -> Result<Self, EngineError> {
-        let Some(state) = rows.get(STATE)? else { return Ok(Self::default()) };
+    fn open(_: &(), reader: &dyn Reader) -> Result<Self, EngineError> {
+        let Some(state) = reader.get(STATE_KEY)? else { return Ok(Self::default()) };
         let number = |at: usize| u64::from_be_bytes(state[at..at + 8].try_into().expect("eight bytes"));
-        Ok(Self { applied: number(0), buried: number(8) })
+        Ok(Self { applied: number(0), gc_epoch: number(8) })
     }
 
-    fn apply(&mut self, rows: &mut Txn<'_>, command: Command) -> Result<Response, EngineError> {
+    fn apply(&mut self, txn: &mut Txn<'_>, command: Command) -> Result<Response, EngineError> {
         self.applied += 1;
-        let key = row(&command.key);
+        let key = storage_key(&command.key);
         let mut value = command.value.clone();
-        match command.what {
-            PUT => rows.put(key, value.clone()),
+        match command.op {
+            PUT => txn.put(key, value.clone()),
             APPEND => {
-                let before = rows.get(&key)?.unwrap_or_default();
+                let before = txn.get(&key)?.unwrap_or_default();
                 value = [before, value].concat().into();
-                rows.put(key, value.clone());
+                txn.put(key, value.clone());
             }
-            BURY => self.buried += 1,
-            FILL => filling(&command).into_iter().for_each(|(key, value)| rows.put(key, value)),
-            FILLED => rows.take_bulk(key)?,
+            MARK_GARBAGE => self.gc_epoch += 1,
+            FILL => fill_pairs(&command).into_iter().for_each(|(key, value)| txn.put(key, value)),
+            FILL_SIDELOADED => txn.accept_sideloaded(key)?,
             PANIC => panic!("told to panic"),
             _ => return Err(EngineError::corrupt("told to fail")),
         }
-        self.save(rows);
+        self.save(txn);
         Ok(Response { applied: self.applied, bytes: value.len() as u64 })
     }
 
-    fn query(&self, rows: &dyn Reader, query: Query) -> Result<Answer, EngineError> {
+    fn query(&self, reader: &dyn Reader, query: Query) -> Result<QueryResponse, EngineError> {
         Ok(match query {
-            Query::Get(key) => Answer::Value(rows.get(&row(key.as_bytes()))?),
+            Query::Get(key) => QueryResponse::Value(reader.get(&storage_key(key.as_bytes()))?),
             Query::Count(prefix) => {
-                let start = row(prefix.as_bytes());
-                Answer::Count(rows.scan(&start, &flotilla_types::engine::prefix_end(&start)).count())
+                let start = storage_key(prefix.as_bytes());
+                QueryResponse::Count(reader.scan(&start, &flotilla_types::engine::prefix_end(&start)).count())
             }
             Query::Panic => panic!("told to panic"),
             Query::Fail => return Err(EngineError::corrupt("told to fail")),
@@ -193,12 +193,12 @@ impl StateMachine for Kv {
     }
 
     fn gc_epoch(&self) -> u64 {
-        self.buried
+        self.gc_epoch
     }
 
     fn garbage(&self, _: &dyn Reader) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
         let dead = (Bytes::from_static(b"kdead/"), Bytes::from_static(b"kdead0"));
-        Ok(if self.buried > 0 { vec![dead] } else { Vec::new() })
+        Ok(if self.gc_epoch > 0 { vec![dead] } else { Vec::new() })
     }
 }
 

@@ -37,14 +37,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accepts_hosts_with_ports() {
+    fn accepts_valid_host_and_port() {
         for good in ["127.0.0.1:7101", "localhost:1", "db-3.example.org:65535", "[::1]:7101"] {
             assert_eq!(check(good), Ok(()), "{good}");
         }
     }
 
     #[test]
-    fn refuses_everything_else() {
+    fn rejects_malformed_addresses() {
         for bad in [
             "",
             ":",

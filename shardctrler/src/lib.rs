@@ -29,32 +29,32 @@
 //! configuration still, Join, Leave and Move are refused as [`Code::Paused`].
 //!
 //! Which nodes host a group changes by commands too ([`api::Change`]); what to change when nodes are lost or drained, and who should lead,
-//! is worked out by [`placement`] and [`leadership`] from the directory and from what the controller's leader has heard.
+//! is worked out by [`placement`] and [`leader_balance`] from the directory and from what the controller's leader has heard.
 //!
 //! Code map: `apply` holds one file for each family of commands, each of which judges first and writes after;
-//! `draft` writes mirror and rows together; `housekeeping` forgets old configurations and torn-down groups.
+//! `txn` writes mirror and rows together; `gc` forgets old configurations and torn-down groups.
 //!
 //! Absent, on purpose: *last seen* (the leader's memory, not state), work for the leader ([`Action`] has no
 //! values: a cloud migration is driven by its owner, which claims it), clocks, randomness and hash-ordered collections.
 
 mod address;
 mod apply;
-mod draft;
-mod housekeeping;
-pub mod leadership;
-mod machine;
+mod gc;
+pub mod leader_balance;
+pub mod load_balance;
 mod options;
 pub mod placement;
-pub mod plan;
 mod query;
 mod rebalance;
 mod refusal;
 mod rows;
+mod state_machine;
+mod txn;
 
-pub use api::{Answer, Code, Command, ConfigAnswer, ControllerStatus, Query, Response};
+pub use api::{Code, Command, ConfigLookup, ControllerStatus, Query, QueryResult, Response};
 pub use flotilla_cloud_migration as migration;
 pub use flotilla_shardctrler_api as api;
-pub use machine::{Action, Outcome, ShardCtrler};
 pub use options::Options;
 pub use rebalance::rebalance;
-pub use rows::{Counters, LockRecord, Remembered, RowKey};
+pub use rows::{CachedResponse, Counters, LockRecord, RowKey};
+pub use state_machine::{Action, Outcome, ShardCtrler};

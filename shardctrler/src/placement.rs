@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::api::command::ChangeReplicas;
-use crate::api::{Cause, Directory, GroupRecord, GroupState, NodeRecord, Replica};
+use crate::api::{ChangeCause, GroupRecord, GroupState, NodeRecord, Registry, Replica};
 
 /// How a node is, or one of its replicas; the worse, the greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -20,200 +20,217 @@ pub enum Health {
     /// It was heard lately.
     Alive,
     /// It is silent, but not for long enough to give it up.
-    Away,
+    Suspect,
     /// It has been silent for too long.
     Lost,
 }
 
 /// Replicas that have stopped on nodes that are heard, by gid and node. They count as silent: away at first, then lost.
-pub type Stopped = BTreeMap<(u64, u64), Health>;
+pub type StoppedReplicaHealth = BTreeMap<(u64, u64), Health>;
 
 /// What should change now.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Plan {
+pub struct PlacementPlan {
     /// Changes to propose, the most urgent first.
     pub changes: Vec<ChangeReplicas>,
     /// Why something that should change cannot, or a node not be reached, for people.
-    pub obstacles: Vec<String>,
+    pub blockers: Vec<String>,
     /// How many groups more may be changing.
-    pub room: usize,
+    pub free_slots: usize,
 }
 
 /// What to change, if at most `changes_max` groups may be changing at a time.
 ///
-/// `hold` says why a replica that could leave its node stays for now. Such a change takes no room. It is not asked about lost nodes, nor
+/// `defer_reason` says why a replica that could leave its node stays for now. Such a change takes no room. It is not asked about lost nodes, nor
 /// about changes that have begun.
 pub fn plan(
-    directory: &Directory,
+    registry: &Registry,
     health: &BTreeMap<u64, Health>,
-    stopped: &Stopped,
+    stopped: &StoppedReplicaHealth,
     changes_max: usize,
-    hold: impl Fn(&ChangeReplicas) -> Option<String>,
-) -> Plan {
-    let view = View { directory, health, stopped };
-    let mut plan = Plan::default();
-    if let Some(obstacle) = view.blindness() {
-        plan.obstacles.extend(view.is_anything_to_do().then_some(obstacle));
+    defer_reason: impl Fn(&ChangeReplicas) -> Option<String>,
+) -> PlacementPlan {
+    let view = PlacementView { registry, health, stopped };
+    let mut plan = PlacementPlan::default();
+    if let Some(blocker) = view.visibility_blocker() {
+        plan.blockers.extend(view.has_replica_to_replace().then_some(blocker));
         return plan;
     }
-    let mut hosted = view.hosted();
-    plan.changes.extend(view.groups().filter_map(|group| view.redirect(group, &hosted)));
+    let mut counts = view.replica_counts();
+    plan.changes.extend(view.groups().filter_map(|group| view.redirect_change(group, &counts)));
     let changing = view.groups().filter(|group| group.change.is_some());
-    let (mut running, stuck): (Vec<_>, Vec<_>) = changing
-        .partition(|group| can_end(directory, group, |node| view.health_in(group, node) == Health::Alive));
+    let (mut in_flight, stuck): (Vec<_>, Vec<_>) = changing.partition(|group| {
+        can_complete(registry, group, |node| view.replica_health(group, node) == Health::Alive)
+    });
     if changes_max > 0 {
-        let waiting = view.unblock(&running, &hosted, &mut plan);
-        running.retain(|group| !waiting.contains(&group.gid));
+        let waiting = view.unblock_changes(&in_flight, &counts, &mut plan);
+        in_flight.retain(|group| !waiting.contains(&group.gid));
     }
-    plan.obstacles.extend(view.same_addresses());
-    plan.obstacles.extend(stuck.iter().map(|GroupRecord { gid, .. }| {
+    plan.blockers.extend(view.duplicate_addresses());
+    plan.blockers.extend(stuck.iter().map(|GroupRecord { gid, .. }| {
         format!("group {gid} has no majority: its members cannot change; bring back what flotilla status misses of it")
     }));
-    if changes_max == 0 && view.is_anything_to_do() {
-        let off = "replica-changes-max is 0: no replica that is lost, or on a drained node, is replaced; raise it with flotilla ctl settings";
-        plan.obstacles.push(off.to_owned());
+    if changes_max == 0 && view.has_replica_to_replace() {
+        let disabled = "replica-changes-max is 0: no replica that is lost, or on a drained node, is replaced; raise it with flotilla ctl settings";
+        plan.blockers.push(disabled.to_owned());
     }
-    let mut room = changes_max.saturating_sub(running.len());
+    let mut free_slots = changes_max.saturating_sub(in_flight.len());
     let mut groups: Vec<_> = view.groups().filter(|group| group.change.is_none()).collect();
     // Lost replicas first: one that is drained still counts for its group.
-    groups.sort_by_key(|group| (view.lost(group).next().is_none(), view.slack(group), group.gid));
+    groups.sort_by_key(|group| {
+        (view.lost_replicas(group).next().is_none(), view.fault_tolerance(group), group.gid)
+    });
     let mut waiting = None;
     for group in groups {
-        let change = view.change(group, &hosted).and_then(|change| {
-            let held =
-                change.as_ref().filter(|change| view.health(change.remove) != Health::Lost).and_then(&hold);
-            held.map_or(Ok(change), Err)
+        let change = view.next_change(group, &counts).and_then(|change| {
+            let deferred = change
+                .as_ref()
+                .filter(|change| view.health(change.remove) != Health::Lost)
+                .and_then(&defer_reason);
+            deferred.map_or(Ok(change), Err)
         });
         match change {
-            Ok(Some(change)) if room > 0 => {
-                *hosted.entry(change.add).or_default() += 1;
+            Ok(Some(change)) if free_slots > 0 => {
+                *counts.entry(change.add).or_default() += 1;
                 plan.changes.push(change);
-                room -= 1;
+                free_slots -= 1;
             }
-            Ok(change) => waiting = waiting.or(change.filter(|change| change.cause() == Cause::Lost)),
-            Err(obstacle) => plan.obstacles.push(obstacle),
+            Ok(change) => waiting = waiting.or(change.filter(|change| change.cause() == ChangeCause::Lost)),
+            Err(blocker) => plan.blockers.push(blocker),
         }
     }
-    plan.obstacles.extend(waiting.filter(|_| !running.is_empty()).map(|change| waits(&change, &running)));
-    plan.room = room;
+    plan.blockers.extend(
+        waiting.filter(|_| !in_flight.is_empty()).map(|change| describe_queued_repair(&change, &in_flight)),
+    );
+    plan.free_slots = free_slots;
     plan
 }
 
-/// The best replica to take from a node to one that hosts at least two fewer: for when [`plan`] has nothing to do. `leads` says whether a
+/// The best replica to take from a node to one that hosts at least two fewer: for when [`plan`] has nothing to do. `is_leader` says whether a
 /// node leads a group: followers go first, as nobody notices.
 ///
 /// Each such move lowers the sum of the squares of what the nodes host, and none puts a replica where it shares its zone with more than
 /// before, so that nothing calls it back: it ends. While a node that hosts something is silent or drained, nothing moves for this, and
 /// nothing of a group with a stopped replica. The controller stays on the nodes that people know it by.
 pub fn balance(
-    directory: &Directory,
+    registry: &Registry,
     health: &BTreeMap<u64, Health>,
-    stopped: &Stopped,
-    leads: impl Fn(&GroupRecord, u64) -> bool,
+    stopped: &StoppedReplicaHealth,
+    is_leader: impl Fn(&GroupRecord, u64) -> bool,
 ) -> Option<ChangeReplicas> {
-    let view = View { directory, health, stopped };
-    let hosted = view.hosted();
-    let load = |node: u64| hosted.get(&node).copied().unwrap_or(0);
-    let is_well = |node: u64| view.health(node) == Health::Alive && !view.is_drained(node);
-    let most = hosted.values().max().copied().filter(|_| hosted.keys().all(|node| is_well(*node)))?;
-    let has_room = |record: &&NodeRecord| is_well(record.node) && load(record.node) + 2 <= most;
-    let mut takers: Vec<&NodeRecord> = directory.nodes.iter().filter(has_room).collect();
-    takers.sort_by_key(|record| (load(record.node), record.node));
-    let free = |group: &&GroupRecord| {
+    let view = PlacementView { registry, health, stopped };
+    let counts = view.replica_counts();
+    let load = |node: u64| counts.get(&node).copied().unwrap_or(0);
+    let is_healthy = |node: u64| view.health(node) == Health::Alive && !view.is_drained(node);
+    let max = counts.values().max().copied().filter(|_| counts.keys().all(|node| is_healthy(*node)))?;
+    let has_capacity = |record: &&NodeRecord| is_healthy(record.node) && load(record.node) + 2 <= max;
+    let mut targets: Vec<&NodeRecord> = registry.nodes.iter().filter(has_capacity).collect();
+    targets.sort_by_key(|record| (load(record.node), record.node));
+    let is_movable = |group: &&GroupRecord| {
         group.gid != 0
             && group.state() == GroupState::Live
             && group.change.is_none()
-            && group.replicas.iter().all(|one| view.health_in(group, one.node) == Health::Alive)
+            && group.replicas.iter().all(|member| view.replica_health(group, member.node) == Health::Alive)
     };
-    let replicas =
-        || view.groups().filter(free).flat_map(|group| group.replicas.iter().map(move |one| (group, one)));
+    let replicas = || {
+        view.groups()
+            .filter(is_movable)
+            .flat_map(|group| group.replicas.iter().map(move |member| (group, member)))
+    };
     // Where zones differ in size, many nodes have room for ever. The first of a zone has most: only what it could take is looked at again.
     let mut for_zone: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    takers.into_iter().find_map(|to| {
+    targets.into_iter().find_map(|to| {
         let is_fuller = |replica: &Replica| load(replica.node) >= load(to.node) + 2;
-        let fit = for_zone.entry(&to.zone).or_insert_with(|| {
-            replicas().filter(|(group, one)| is_fuller(one) && view.is_as_apart(group, one, to)).collect()
+        let eligible = for_zone.entry(&to.zone).or_insert_with(|| {
+            replicas()
+                .filter(|(group, member)| is_fuller(member) && view.keeps_zone_spread(group, member, to))
+                .collect()
         });
-        let worth = fit.iter().copied().filter(|(group, one)| is_fuller(one) && !group.is_on(to.node));
-        let best = |(group, replica): &(&GroupRecord, &Replica)| {
-            (load(replica.node), !leads(group, replica.node), Reverse((group.gid, replica.node)))
+        let worthwhile = eligible
+            .iter()
+            .copied()
+            .filter(|(group, member)| is_fuller(member) && !group.has_replica_on(to.node));
+        let rank = |(group, replica): &(&GroupRecord, &Replica)| {
+            (load(replica.node), !is_leader(group, replica.node), Reverse((group.gid, replica.node)))
         };
-        let (group, replica) = worth.max_by_key(best)?;
-        Some(wish(group, to.node, replica.node, Cause::Balance))
+        let (group, replica) = worthwhile.max_by_key(rank)?;
+        Some(change_request(group, to.node, replica.node, ChangeCause::Balance))
     })
 }
 
 /// Whether most of the members from before a group's change are there, each with its disk. Without them it never ends.
-pub fn can_end(directory: &Directory, group: &GroupRecord, is_alive: impl Fn(u64) -> bool) -> bool {
-    let first_new = group.change.as_ref().map_or(0, |change| change.first_new);
-    let old = group.replicas.iter().chain(group.going()).filter(|replica| replica.member < first_new);
-    let there = |replica: &&Replica| is_alive(replica.node) && has_disk(directory, replica);
-    let (there, gone): (Vec<&Replica>, Vec<&Replica>) = old.partition(there);
-    there.len() > gone.len()
+pub fn can_complete(registry: &Registry, group: &GroupRecord, is_alive: impl Fn(u64) -> bool) -> bool {
+    let first_new = group.change.as_ref().map_or(0, |change| change.first_new_member);
+    let old =
+        group.replicas.iter().chain(group.removing_replicas()).filter(|replica| replica.member < first_new);
+    let is_present = |replica: &&Replica| is_alive(replica.node) && has_disk(registry, replica);
+    let (present, missing): (Vec<&Replica>, Vec<&Replica>) = old.partition(is_present);
+    present.len() > missing.len()
 }
 
 /// Whether the disk of a replica is still its node's.
-pub fn has_disk(directory: &Directory, replica: &Replica) -> bool {
-    directory.node(replica.node).is_some_and(|record| record.disk == replica.disk)
+pub fn has_disk(registry: &Registry, replica: &Replica) -> bool {
+    registry.node(replica.node).is_some_and(|record| record.disk == replica.disk)
 }
 
 /// A lost replica is not replaced while these changes last, and one of them may never end by itself.
-fn waits(change: &ChangeReplicas, running: &[&GroupRecord]) -> String {
-    let running: Vec<String> = running.iter().map(|group| group.gid.to_string()).collect();
+fn describe_queued_repair(change: &ChangeReplicas, in_flight: &[&GroupRecord]) -> String {
+    let in_flight: Vec<String> = in_flight.iter().map(|group| group.gid.to_string()).collect();
     format!(
         "the replica of group {} on node {} is replaced when the change of group {} has ended; if none does, see flotilla ctl groups, or \
          raise replica-changes-max",
         change.gid,
         change.remove,
-        running.join(" or ")
+        in_flight.join(" or ")
     )
 }
 
-struct View<'a> {
-    directory: &'a Directory,
+struct PlacementView<'a> {
+    registry: &'a Registry,
     health: &'a BTreeMap<u64, Health>,
-    stopped: &'a Stopped,
+    stopped: &'a StoppedReplicaHealth,
 }
 
-impl View<'_> {
+impl PlacementView<'_> {
     fn groups(&self) -> impl Iterator<Item = &GroupRecord> {
-        let there = |group: &&GroupRecord| group.state() != GroupState::TornDown && group.initialised;
-        self.directory.groups.iter().filter(there)
+        let is_present = |group: &&GroupRecord| group.state() != GroupState::TornDown && group.initialised;
+        self.registry.groups.iter().filter(is_present)
     }
 
     fn health(&self, node: u64) -> Health {
-        self.health.get(&node).copied().unwrap_or(Health::Away)
+        self.health.get(&node).copied().unwrap_or(Health::Suspect)
     }
 
     /// How the group's replica on a node is.
-    fn health_in(&self, group: &GroupRecord, node: u64) -> Health {
+    fn replica_health(&self, group: &GroupRecord, node: u64) -> Health {
         let own = self.stopped.get(&(group.gid, node)).copied();
         self.health(node).max(own.unwrap_or(Health::Alive))
     }
 
-    fn lost<'g>(&self, group: &'g GroupRecord) -> impl Iterator<Item = &'g Replica> {
-        group.replicas.iter().filter(move |replica| self.health_in(group, replica.node) == Health::Lost)
+    fn lost_replicas<'g>(&self, group: &'g GroupRecord) -> impl Iterator<Item = &'g Replica> {
+        group.replicas.iter().filter(move |replica| self.replica_health(group, replica.node) == Health::Lost)
     }
 
     fn is_drained(&self, node: u64) -> bool {
-        self.directory.node(node).is_some_and(|record| record.drained)
+        self.registry.node(node).is_some_and(|record| record.drained)
     }
 
     /// How many replicas each node has.
-    fn hosted(&self) -> BTreeMap<u64, usize> {
-        let mut hosted = BTreeMap::new();
+    fn replica_counts(&self) -> BTreeMap<u64, usize> {
+        let mut counts = BTreeMap::new();
         for replica in self.groups().flat_map(|group| &group.replicas) {
-            *hosted.entry(replica.node).or_default() += 1;
+            *counts.entry(replica.node).or_default() += 1;
         }
-        hosted
+        counts
     }
 
     /// Why nothing can be believed. A node that hosts nothing and is gone does not count.
-    fn blindness(&self) -> Option<String> {
-        let hosted = self.hosted();
+    fn visibility_blocker(&self) -> Option<String> {
+        let counts = self.replica_counts();
         let alive = |node: &u64| self.health(*node) == Health::Alive;
-        let counts = |node: &u64| alive(node) || hosted.contains_key(node);
-        let nodes: Vec<u64> = self.directory.nodes.iter().map(|record| record.node).filter(counts).collect();
+        let is_counted = |node: &u64| alive(node) || counts.contains_key(node);
+        let nodes: Vec<u64> =
+            self.registry.nodes.iter().map(|record| record.node).filter(is_counted).collect();
         let seen = nodes.iter().filter(|node| alive(node)).count();
         let count = nodes.len();
         (2 * seen <= count).then(|| {
@@ -223,69 +240,75 @@ impl View<'_> {
         })
     }
 
-    fn must_go(&self, group: &GroupRecord, node: u64) -> Option<Cause> {
-        match self.health_in(group, node) {
-            Health::Lost => Some(Cause::Lost),
-            _ if self.is_drained(node) => Some(Cause::Drain),
+    fn removal_cause(&self, group: &GroupRecord, node: u64) -> Option<ChangeCause> {
+        match self.replica_health(group, node) {
+            Health::Lost => Some(ChangeCause::Lost),
+            _ if self.is_drained(node) => Some(ChangeCause::Drain),
             _ => None,
         }
     }
 
-    fn is_anything_to_do(&self) -> bool {
-        self.groups()
-            .any(|group| group.replicas.iter().any(|replica| self.must_go(group, replica.node).is_some()))
+    fn has_replica_to_replace(&self) -> bool {
+        self.groups().any(|group| {
+            group.replicas.iter().any(|replica| self.removal_cause(group, replica.node).is_some())
+        })
     }
 
     /// How many replicas more may fail.
-    fn slack(&self, group: &GroupRecord) -> isize {
+    fn fault_tolerance(&self, group: &GroupRecord) -> isize {
         let alive =
-            group.replicas.iter().filter(|replica| self.health_in(group, replica.node) == Health::Alive);
+            group.replicas.iter().filter(|replica| self.replica_health(group, replica.node) == Health::Alive);
         alive.count().cast_signed() - (group.replicas.len() / 2 + 1).cast_signed()
     }
 
     /// Nodes that are alive and say that they are at the same address: others reach one of them at most.
-    fn same_addresses(&self) -> Vec<String> {
+    fn duplicate_addresses(&self) -> Vec<String> {
         let mut first = BTreeMap::new();
-        let alive = self.directory.nodes.iter().filter(|record| self.health(record.node) == Health::Alive);
-        let clashes = alive.filter_map(|NodeRecord { node, address, .. }| {
+        let alive = self.registry.nodes.iter().filter(|record| self.health(record.node) == Health::Alive);
+        let conflicts = alive.filter_map(|NodeRecord { node, address, .. }| {
             let other = first.insert(address, node)?;
             Some(format!("nodes {other} and {node} both say that they are at {address}; give each its own"))
         });
-        clashes.collect()
+        conflicts.collect()
     }
 
     /// A change whose new replica will not come any more goes elsewhere, or back if there is something to go back to: not to a
     /// replica whose disk is gone.
-    fn redirect(&self, group: &GroupRecord, hosted: &BTreeMap<u64, usize>) -> Option<ChangeReplicas> {
-        let joins = group.change.as_ref()?.joins;
-        let cause = if joins == 0 { None } else { self.must_go(group, joins) }?;
-        let back = wish(group, 0, joins, Cause::Undo);
-        let going = group.going();
-        let fine = |replica: &Replica| {
-            has_disk(self.directory, replica) && self.must_go(group, replica.node).is_none()
+    fn redirect_change(&self, group: &GroupRecord, counts: &BTreeMap<u64, usize>) -> Option<ChangeReplicas> {
+        let joining_node = group.change.as_ref()?.adding_node;
+        let cause = if joining_node == 0 { None } else { self.removal_cause(group, joining_node) }?;
+        let rollback = change_request(group, 0, joining_node, ChangeCause::Rollback);
+        let removals = group.removing_replicas();
+        let is_usable = |replica: &Replica| {
+            has_disk(self.registry, replica) && self.removal_cause(group, replica.node).is_none()
         };
-        if !going.is_empty() && going.iter().all(fine) {
-            return Some(back);
+        if !removals.is_empty() && removals.iter().all(is_usable) {
+            return Some(rollback);
         }
-        let elsewhere = self.replace(group, joins, cause, hosted);
+        let replacement = self.replace_replica(group, joining_node, cause, counts);
         // A node that lives would be chosen again at once, though its new replica has stopped.
-        let is_gone = self.health(joins) == Health::Lost;
-        let may_go_back =
-            going.is_empty() || is_gone && going.iter().any(|replica| has_disk(self.directory, replica));
-        elsewhere.or_else(|| (cause == Cause::Lost && may_go_back).then_some(back))
+        let is_lost = self.health(joining_node) == Health::Lost;
+        let can_roll_back =
+            removals.is_empty() || is_lost && removals.iter().any(|replica| has_disk(self.registry, replica));
+        replacement.or_else(|| (cause == ChangeCause::Lost && can_roll_back).then_some(rollback))
     }
 
     /// Replaces the lost nodes that running changes wait for. Gives the groups for which there is no other node.
-    fn unblock(&self, running: &[&GroupRecord], hosted: &BTreeMap<u64, usize>, plan: &mut Plan) -> Vec<u64> {
+    fn unblock_changes(
+        &self,
+        in_flight: &[&GroupRecord],
+        counts: &BTreeMap<u64, usize>,
+        plan: &mut PlacementPlan,
+    ) -> Vec<u64> {
         let mut waiting = Vec::new();
-        for group in running {
+        for group in in_flight {
             let gid = group.gid;
             let is_redirected = plan.changes.iter().any(|change| change.gid == gid);
-            let Some(lost) = self.awaited(group).filter(|_| !is_redirected) else { continue };
-            if let Some(change) = self.replace(group, lost, Cause::Lost, hosted) {
+            let Some(lost) = self.blocking_lost_node(group).filter(|_| !is_redirected) else { continue };
+            if let Some(change) = self.replace_replica(group, lost, ChangeCause::Lost, counts) {
                 plan.changes.push(change);
             } else {
-                plan.obstacles.push(format!(
+                plan.blockers.push(format!(
                     "the change of group {gid} cannot end without node {lost}: bring it and its replica back, or start another node"
                 ));
                 waiting.push(gid);
@@ -295,102 +318,118 @@ impl View<'_> {
     }
 
     /// A lost node without which the group's change never ends: its replica has yet to get a vote, or the others would be no majority.
-    fn awaited(&self, group: &GroupRecord) -> Option<u64> {
-        let first_new = group.change.as_ref()?.first_new;
-        self.lost(group)
-            .find(|replica| replica.member >= first_new || self.slack(group) < 0)
+    fn blocking_lost_node(&self, group: &GroupRecord) -> Option<u64> {
+        let first_new = group.change.as_ref()?.first_new_member;
+        self.lost_replicas(group)
+            .find(|replica| replica.member >= first_new || self.fault_tolerance(group) < 0)
             .map(|replica| replica.node)
     }
 
     /// The group's replica on a node goes to the best other one, if there is any.
-    fn replace(
+    fn replace_replica(
         &self,
         group: &GroupRecord,
         node: u64,
-        cause: Cause,
-        hosted: &BTreeMap<u64, usize>,
+        cause: ChangeCause,
+        counts: &BTreeMap<u64, usize>,
     ) -> Option<ChangeReplicas> {
-        let stay: Vec<_> = group.replicas.iter().filter(|replica| replica.node != node).copied().collect();
-        self.best(group, &stay, hosted).map(|to| wish(group, to, node, cause))
+        let remaining: Vec<_> =
+            group.replicas.iter().filter(|replica| replica.node != node).copied().collect();
+        self.best_target(group, &remaining, counts).map(|to| change_request(group, to, node, cause))
     }
 
     /// What the group needs most. `Err`: it cannot have it.
-    fn change(
+    fn next_change(
         &self,
         group: &GroupRecord,
-        hosted: &BTreeMap<u64, usize>,
+        counts: &BTreeMap<u64, usize>,
     ) -> Result<Option<ChangeReplicas>, String> {
-        let urgent = |cause: Cause| {
+        let urgent = |cause: ChangeCause| {
             let mut replicas = group.replicas.iter();
             replicas
-                .find(|replica| self.must_go(group, replica.node) == Some(cause))
+                .find(|replica| self.removal_cause(group, replica.node) == Some(cause))
                 .map(|replica| (replica.node, cause))
         };
-        let Some((node, cause)) = urgent(Cause::Lost).or_else(|| urgent(Cause::Drain)) else {
-            return Ok(self.out_of_zone(group, hosted));
+        let Some((node, cause)) = urgent(ChangeCause::Lost).or_else(|| urgent(ChangeCause::Drain)) else {
+            return Ok(self.fix_zone_conflict(group, counts));
         };
         let gid = group.gid;
-        if self.slack(group) < 0 {
+        if self.fault_tolerance(group) < 0 {
             return Err(format!(
                 "group {gid} has no majority: its replica on node {node} cannot be replaced; bring back what flotilla status misses of it"
             ));
         }
-        let nobody = || {
+        let no_target = || {
             format!(
                 "no node can take the replica of group {gid} on node {node}: start another node, or remove the replica"
             )
         };
-        self.replace(group, node, cause, hosted).map(Some).ok_or_else(nobody)
+        self.replace_replica(group, node, cause, counts).map(Some).ok_or_else(no_target)
     }
 
     /// The best node for one more replica beside these: in a zone of its own, and with the least to do.
-    fn best(&self, group: &GroupRecord, stay: &[Replica], hosted: &BTreeMap<u64, usize>) -> Option<u64> {
-        let load = |node: u64| hosted.get(&node).copied().unwrap_or(0);
-        let order = |record: &&NodeRecord| (self.sharing(stay, record), load(record.node), record.node);
+    fn best_target(
+        &self,
+        group: &GroupRecord,
+        remaining: &[Replica],
+        counts: &BTreeMap<u64, usize>,
+    ) -> Option<u64> {
+        let load = |node: u64| counts.get(&node).copied().unwrap_or(0);
+        let order =
+            |record: &&NodeRecord| (self.replicas_in_zone(remaining, record), load(record.node), record.node);
         self.candidates(group).min_by_key(order).map(|record| record.node)
     }
 
     /// A replica that shares its zone goes to a zone without one.
-    fn out_of_zone(&self, group: &GroupRecord, hosted: &BTreeMap<u64, usize>) -> Option<ChangeReplicas> {
-        let load = |node: u64| hosted.get(&node).copied().unwrap_or(0);
-        let clashes = group.replicas.iter().filter(|replica| {
+    fn fix_zone_conflict(
+        &self,
+        group: &GroupRecord,
+        counts: &BTreeMap<u64, usize>,
+    ) -> Option<ChangeReplicas> {
+        let load = |node: u64| counts.get(&node).copied().unwrap_or(0);
+        let conflicts = group.replicas.iter().filter(|replica| {
             let others: Vec<_> = group.replicas.iter().filter(|other| other != replica).copied().collect();
-            self.directory.node(replica.node).is_some_and(|record| self.sharing(&others, record) > 0)
+            self.registry.node(replica.node).is_some_and(|record| self.replicas_in_zone(&others, record) > 0)
         });
-        let leaves = clashes.max_by_key(|replica| (load(replica.node), replica.node))?;
-        let healthy = self.slack(group) >= 0 && self.health_in(group, leaves.node) == Health::Alive;
-        let free = self.candidates(group).filter(|record| self.sharing(&group.replicas, record) == 0);
-        let found = free.min_by_key(|record| (load(record.node), record.node)).filter(|_| healthy)?;
-        Some(wish(group, found.node, leaves.node, Cause::Zone))
+        let outgoing = conflicts.max_by_key(|replica| (load(replica.node), replica.node))?;
+        let healthy =
+            self.fault_tolerance(group) >= 0 && self.replica_health(group, outgoing.node) == Health::Alive;
+        let conflict_free =
+            self.candidates(group).filter(|record| self.replicas_in_zone(&group.replicas, record) == 0);
+        let found =
+            conflict_free.min_by_key(|record| (load(record.node), record.node)).filter(|_| healthy)?;
+        Some(change_request(group, found.node, outgoing.node, ChangeCause::Zone))
     }
 
     /// Whether a replica would share its zone with no more of its group on another node than it does now.
-    fn is_as_apart(&self, group: &GroupRecord, replica: &Replica, to: &NodeRecord) -> bool {
-        let stay: Vec<_> = group.replicas.iter().filter(|other| *other != replica).copied().collect();
-        let now = self.directory.node(replica.node).map_or(0, |record| self.sharing(&stay, record));
-        self.sharing(&stay, to) <= now
+    fn keeps_zone_spread(&self, group: &GroupRecord, replica: &Replica, to: &NodeRecord) -> bool {
+        let remaining: Vec<_> = group.replicas.iter().filter(|other| *other != replica).copied().collect();
+        let now =
+            self.registry.node(replica.node).map_or(0, |record| self.replicas_in_zone(&remaining, record));
+        self.replicas_in_zone(&remaining, to) <= now
     }
 
     /// Nodes that can take a replica of the group.
     fn candidates(&self, group: &GroupRecord) -> impl Iterator<Item = &NodeRecord> {
-        let fit = |record: &&NodeRecord| {
+        let is_eligible = |record: &&NodeRecord| {
             let alive = self.health(record.node) == Health::Alive;
-            let goes = group.going().iter().any(|replica| replica.node == record.node);
-            alive && !record.drained && !goes && !group.is_on(record.node)
+            let is_being_removed =
+                group.removing_replicas().iter().any(|replica| replica.node == record.node);
+            alive && !record.drained && !is_being_removed && !group.has_replica_on(record.node)
         };
-        self.directory.nodes.iter().filter(fit)
+        self.registry.nodes.iter().filter(is_eligible)
     }
 
     /// How many of these replicas are in a node's zone. A node without a zone shares it with nobody.
-    fn sharing(&self, replicas: &[Replica], record: &NodeRecord) -> usize {
+    fn replicas_in_zone(&self, replicas: &[Replica], record: &NodeRecord) -> usize {
         let zone = |replica: &&Replica| {
-            let other = self.directory.node(replica.node);
+            let other = self.registry.node(replica.node);
             !record.zone.is_empty() && other.is_some_and(|other| other.zone == record.zone)
         };
         replicas.iter().filter(zone).count()
     }
 }
 
-fn wish(group: &GroupRecord, add: u64, remove: u64, cause: Cause) -> ChangeReplicas {
+fn change_request(group: &GroupRecord, add: u64, remove: u64, cause: ChangeCause) -> ChangeReplicas {
     ChangeReplicas { gid: group.gid, incarnation: group.incarnation, add, remove, cause: cause.into() }
 }

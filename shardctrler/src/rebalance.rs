@@ -23,30 +23,30 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The owner of each shard after balancing `shards` over `live`; unchanged if nobody is live.
 pub fn rebalance(shards: &[u64], live: &BTreeSet<u64>) -> Vec<u64> {
-    let mut held: BTreeMap<u64, Vec<usize>> = live.iter().map(|gid| (*gid, Vec::new())).collect();
-    let mut free = Vec::new();
+    let mut owned: BTreeMap<u64, Vec<usize>> = live.iter().map(|gid| (*gid, Vec::new())).collect();
+    let mut unassigned = Vec::new();
     for (shard, gid) in shards.iter().enumerate() {
-        held.get_mut(gid).unwrap_or(&mut free).push(shard);
+        owned.get_mut(gid).unwrap_or(&mut unassigned).push(shard);
     }
-    let quotas = quotas(&held, shards.len());
-    for (gid, held) in &mut held {
-        free.extend(held.drain(quotas[gid].min(held.len())..));
+    let quotas = quotas(&owned, shards.len());
+    for (gid, owned) in &mut owned {
+        unassigned.extend(owned.drain(quotas[gid].min(owned.len())..));
     }
-    free.sort_unstable();
+    unassigned.sort_unstable();
     let mut next = shards.to_vec();
-    let mut free = free.into_iter();
-    for (gid, held) in &held {
-        for shard in free.by_ref().take(quotas[gid] - held.len()) {
+    let mut unassigned = unassigned.into_iter();
+    for (gid, owned) in &owned {
+        for shard in unassigned.by_ref().take(quotas[gid] - owned.len()) {
             next[shard] = *gid;
         }
     }
     next
 }
 
-fn quotas(held: &BTreeMap<u64, Vec<usize>>, shards: usize) -> BTreeMap<u64, usize> {
-    let floor = shards.checked_div(held.len()).unwrap_or(0);
-    let larger = shards.checked_rem(held.len()).unwrap_or(0);
-    let mut order: Vec<_> = held.iter().map(|(gid, held)| (Reverse(held.len()), *gid)).collect();
+fn quotas(owned: &BTreeMap<u64, Vec<usize>>, shards: usize) -> BTreeMap<u64, usize> {
+    let floor = shards.checked_div(owned.len()).unwrap_or(0);
+    let larger = shards.checked_rem(owned.len()).unwrap_or(0);
+    let mut order: Vec<_> = owned.iter().map(|(gid, owned)| (Reverse(owned.len()), *gid)).collect();
     order.sort_unstable();
     order.iter().enumerate().map(|(rank, (_, gid))| (*gid, floor + usize::from(rank < larger))).collect()
 }

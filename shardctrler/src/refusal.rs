@@ -4,7 +4,7 @@ use crate::api::{Code, Response};
 
 /// What carrying out a command gave beyond its effect.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Grant {
+pub(crate) struct CommandOutput {
     pub(crate) token: u64,
     pub(crate) holder: String,
     pub(crate) expires_at_ms: u64,
@@ -18,17 +18,17 @@ pub(crate) struct Refusal {
     pub(crate) code: Code,
     pub(crate) message: String,
     /// Of a lock that somebody else holds: who, and until when.
-    pub(crate) held: Option<(String, u64)>,
+    pub(crate) lock_holder: Option<(String, u64)>,
     /// The cloud migration that stands in the way; 0: none.
     pub(crate) migration: u64,
 }
 
 /// What became of a command.
-pub(crate) type Verdict = Result<Grant, Refusal>;
+pub(crate) type CommandResult = Result<CommandOutput, Refusal>;
 
 impl Refusal {
     pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), held: None, migration: 0 }
+        Self { code, message: message.into(), lock_holder: None, migration: 0 }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
@@ -54,21 +54,21 @@ pub(crate) fn ensure(condition: bool, message: impl FnOnce() -> String) -> Resul
 }
 
 /// The verdict as the answer of a state whose latest configuration and revision are these.
-pub(crate) fn response(verdict: Verdict, config: u64, revision: u64) -> Response {
+pub(crate) fn response(result: CommandResult, config: u64, revision: u64) -> Response {
     let mut response = Response { config, revision, ..Response::ok() };
-    match verdict {
-        Ok(grant) => {
-            response.token = grant.token;
-            response.holder = grant.holder;
-            response.expires_at_ms = grant.expires_at_ms;
-            response.migration = grant.migration;
-            response.count = grant.count;
+    match result {
+        Ok(output) => {
+            response.token = output.token;
+            response.holder = output.holder;
+            response.expires_at_ms = output.expires_at_ms;
+            response.migration = output.migration;
+            response.count = output.count;
         }
         Err(refusal) => {
             response.code = refusal.code.into();
             response.message = refusal.message;
             response.migration = refusal.migration;
-            (response.holder, response.expires_at_ms) = refusal.held.unwrap_or_default();
+            (response.holder, response.expires_at_ms) = refusal.lock_holder.unwrap_or_default();
         }
     }
     response

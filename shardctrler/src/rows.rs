@@ -14,7 +14,7 @@ pub enum RowKey {
     /// * bytes: `01`
     /// * value: `command::Bootstrap`
     /// * written once, by the first Bootstrap.
-    Birth,
+    Bootstrap,
     /// The machine's counters.
     ///
     /// * bytes: `02`
@@ -48,7 +48,7 @@ pub enum RowKey {
     /// A remembered request.
     ///
     /// * bytes: `07`, serial number (8)
-    /// * value: [`Remembered`]
+    /// * value: [`CachedResponse`]
     /// * immutable; deleted, oldest first, when there are too many.
     Request(u64),
     /// A cloud migration.
@@ -72,9 +72,9 @@ pub enum RowKey {
     /// The latest restore into this cluster.
     ///
     /// * bytes: `0b`
-    /// * value: `flotilla_cloud_migration::Restoring`
+    /// * value: `flotilla_cloud_migration::Restore`
     /// * overwritten.
-    Restoring,
+    Restore,
     /// The cluster's settings.
     ///
     /// * bytes: `0e`
@@ -85,7 +85,7 @@ pub enum RowKey {
 
 /// The first byte of a key.
 pub(crate) mod tag {
-    pub(crate) const BIRTH: u8 = 1;
+    pub(crate) const BOOTSTRAP: u8 = 1;
     pub(crate) const COUNTERS: u8 = 2;
     pub(crate) const CONFIG: u8 = 3;
     pub(crate) const GROUP: u8 = 4;
@@ -95,7 +95,7 @@ pub(crate) mod tag {
     pub(crate) const MIGRATION: u8 = 8;
     pub(crate) const MIGRATION_FILE: u8 = 9;
     pub(crate) const MIGRATION_PART: u8 = 10;
-    pub(crate) const RESTORING: u8 = 11;
+    pub(crate) const RESTORE: u8 = 11;
     pub(crate) const SETTINGS: u8 = 14;
     /// One beyond the last.
     pub(crate) const END: u8 = 15;
@@ -105,10 +105,12 @@ impl RowKey {
     /// The key's bytes.
     pub fn encode(&self) -> Bytes {
         let (tag, rest) = match self {
-            RowKey::Birth => (tag::BIRTH, Vec::new()),
+            RowKey::Bootstrap => (tag::BOOTSTRAP, Vec::new()),
             RowKey::Counters => (tag::COUNTERS, Vec::new()),
             RowKey::Config(num) => (tag::CONFIG, num.to_be_bytes().to_vec()),
-            RowKey::Group(gid, life) => (tag::GROUP, [gid.to_be_bytes(), life.to_be_bytes()].concat()),
+            RowKey::Group(gid, incarnation) => {
+                (tag::GROUP, [gid.to_be_bytes(), incarnation.to_be_bytes()].concat())
+            }
             RowKey::Node(node) => (tag::NODE, node.to_be_bytes().to_vec()),
             RowKey::Lock(name) => (tag::LOCK, name.as_bytes().to_vec()),
             RowKey::Request(serial) => (tag::REQUEST, serial.to_be_bytes().to_vec()),
@@ -120,7 +122,7 @@ impl RowKey {
                 let numbers = [&id.to_be_bytes()[..], &file.to_be_bytes(), &part.to_be_bytes()];
                 (tag::MIGRATION_PART, numbers.concat())
             }
-            RowKey::Restoring => (tag::RESTORING, Vec::new()),
+            RowKey::Restore => (tag::RESTORE, Vec::new()),
             RowKey::Settings => (tag::SETTINGS, Vec::new()),
         };
         [vec![tag], rest].concat().into()
@@ -129,22 +131,22 @@ impl RowKey {
     /// Reads a key back.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         Self::parse(bytes)
-            .ok_or_else(|| WireError { what: "a controller row's key", detail: format!("{bytes:02x?}") })
+            .ok_or_else(|| WireError { type_name: "a controller row's key", detail: format!("{bytes:02x?}") })
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
         let (tag, rest) = bytes.split_first()?;
         let number = || rest.try_into().ok().map(u64::from_be_bytes);
         match *tag {
-            tag::BIRTH => rest.is_empty().then_some(RowKey::Birth),
+            tag::BOOTSTRAP => rest.is_empty().then_some(RowKey::Bootstrap),
             tag::COUNTERS => rest.is_empty().then_some(RowKey::Counters),
             tag::CONFIG => number().map(RowKey::Config),
             tag::GROUP => {
-                let (gid, life) = rest.split_at_checked(8)?;
+                let (gid, incarnation) = rest.split_at_checked(8)?;
                 let gid = u64::from_be_bytes(gid.try_into().ok()?);
-                Some(RowKey::Group(gid, u64::from_be_bytes(life.try_into().ok()?)))
+                Some(RowKey::Group(gid, u64::from_be_bytes(incarnation.try_into().ok()?)))
             }
-            tag::RESTORING => rest.is_empty().then_some(RowKey::Restoring),
+            tag::RESTORE => rest.is_empty().then_some(RowKey::Restore),
             tag::SETTINGS => rest.is_empty().then_some(RowKey::Settings),
             tag::NODE => number().map(RowKey::Node),
             tag::LOCK => String::from_utf8(rest.to_vec()).ok().map(RowKey::Lock),
@@ -179,28 +181,28 @@ pub struct Counters {
     pub config: u64,
     /// The oldest configuration kept.
     #[prost(uint64, tag = "3")]
-    pub config_oldest: u64,
+    pub oldest_config: u64,
     /// The next member id.
     #[prost(uint64, tag = "4")]
-    pub member_next: u64,
+    pub next_member: u64,
     /// The last fencing token given out.
     #[prost(uint64, tag = "5")]
-    pub token: u64,
+    pub last_fencing_token: u64,
     /// Replicated time: the greatest stamp of a lock command that took effect, in ms since 1970 UTC.
     #[prost(uint64, tag = "6")]
     pub time_ms: u64,
     /// The serial number of the next remembered request.
     #[prost(uint64, tag = "7")]
-    pub request_next: u64,
+    pub next_request_serial: u64,
     /// The last cloud migration's id.
     #[prost(uint64, tag = "8")]
-    pub migration: u64,
+    pub last_migration_id: u64,
     /// The last freeze's id.
     #[prost(uint64, tag = "9")]
-    pub freeze: u64,
+    pub last_freeze_id: u64,
     /// Grows with every change of a cloud migration's record.
     #[prost(uint64, tag = "10")]
-    pub migrations: u64,
+    pub migrations_revision: u64,
 }
 
 /// A lock that somebody took.
@@ -219,7 +221,7 @@ pub struct LockRecord {
 
 /// A request that was answered.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Remembered {
+pub struct CachedResponse {
     /// Its id.
     #[prost(fixed64, tag = "1")]
     pub request_id: u64,
@@ -236,17 +238,17 @@ mod tests {
 
     fn keys() -> impl Strategy<Value = RowKey> {
         prop_oneof![
-            Just(RowKey::Birth),
+            Just(RowKey::Bootstrap),
             Just(RowKey::Counters),
             any::<u64>().prop_map(RowKey::Config),
-            any::<(u64, u64)>().prop_map(|(gid, life)| RowKey::Group(gid, life)),
+            any::<(u64, u64)>().prop_map(|(gid, incarnation)| RowKey::Group(gid, incarnation)),
             any::<u64>().prop_map(RowKey::Node),
             any::<String>().prop_map(RowKey::Lock),
             any::<u64>().prop_map(RowKey::Request),
             any::<u64>().prop_map(RowKey::Migration),
             any::<(u64, u32)>().prop_map(|(id, file)| RowKey::MigrationFile(id, file)),
             any::<(u64, u32, u32)>().prop_map(|(id, file, part)| RowKey::MigrationPart(id, file, part)),
-            Just(RowKey::Restoring),
+            Just(RowKey::Restore),
         ]
     }
 
@@ -258,7 +260,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_decode_or_do_not(bytes: Vec<u8>) {
+        fn arbitrary_bytes_decode_canonically_or_fail(bytes: Vec<u8>) {
             if let Ok(key) = RowKey::decode(&bytes) {
                 prop_assert_eq!(key.encode(), bytes);
             }

@@ -3,12 +3,12 @@
 
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
 
-use crate::api::command::{AtConfig, Kind, Reported, Tick};
-use crate::api::freeze::LapseFreeze;
+use crate::api::command::{Kind, MoveId, SettledReported, Tick};
+use crate::api::freeze::ExpireFreeze;
 use crate::api::restore::{AbandonRestore, PublishRestore};
-use crate::api::{TransferAnswer, TransferCursor, TransferPhase};
-use crate::kv::ShardKv;
+use crate::api::{TransferCursor, TransferPhase, TransferReply};
 use crate::state::{Phase, Pulling};
+use crate::state_machine::ShardKv;
 
 /// One piece of I/O.
 #[derive(Clone, PartialEq, Debug)]
@@ -51,11 +51,11 @@ pub enum Action {
         shard: ShardId,
     },
     /// Wait as long as a freeze lasts without a renewal.
-    AwaitFreeze {
+    AwaitFreezeExpiry {
         /// The freeze.
         freeze: u64,
         /// How often it has been renewed.
-        beat: u64,
+        renewals: u64,
         /// How long to wait.
         lease_ms: u64,
     },
@@ -73,15 +73,15 @@ pub enum Outcome {
     /// `FetchConfig`: that configuration, if there is one.
     Config(Option<ShardConfig>),
     /// `Pull`.
-    Transfer(TransferAnswer),
+    Transfer(TransferReply),
     /// `DeleteAtSource`: it has deleted (now or before), or it is torn down.
     SourceDeleted,
     /// `Report`: the controller has committed it.
     Reported,
     /// `Expire`: the leader's clock, in milliseconds since 1970 UTC.
     Now(u64),
-    /// `AwaitFreeze`: the time is over.
-    Lapsed,
+    /// `AwaitFreezeExpiry`: the time is over.
+    LeaseExpired,
     /// `AwaitRestore`: the controller has published it.
     RestorePublished,
     /// `AwaitRestore`: the controller has given it up; the groups begin anew under this configuration.
@@ -91,23 +91,27 @@ pub enum Outcome {
 }
 
 impl ShardKv {
-    pub(crate) fn wanted(&self) -> Vec<Action> {
+    pub(crate) fn pending_actions(&self) -> Vec<Action> {
         if self.is_restoring() {
-            return vec![Action::AwaitRestore { restore: self.group.restoring }];
+            return vec![Action::AwaitRestore { restore: self.group.open_restore_id }];
         }
         if self.is_frozen() {
             // All else would be refused, and is found again after the thaw.
             let freezes = self.freezes.iter();
             return freezes
-                .map(|(&freeze, row)| Action::AwaitFreeze { freeze, beat: row.beat, lease_ms: row.lease_ms })
+                .map(|(&freeze, row)| Action::AwaitFreezeExpiry {
+                    freeze,
+                    renewals: row.renewals,
+                    lease_ms: row.lease_ms,
+                })
                 .collect();
         }
-        let pulls = self.moving.iter().filter_map(|shard| self.pull(*shard));
+        let pulls = self.moving.iter().filter_map(|shard| self.pull_action(*shard));
         let deletes = self
             .pending_source_gcs
             .iter()
             .map(|(&(config, shard), &from)| Action::DeleteAtSource { shard, config, from });
-        let expiring = self.expiring.iter().filter(|shard| self.state(**shard).serves());
+        let expiring = self.expiring.iter().filter(|shard| self.state(**shard).is_serving());
         let mut actions: Vec<Action> = pulls.chain(deletes).collect();
         actions.extend(expiring.map(|shard| Action::Expire { shard: *shard }));
         let settled = self.settled();
@@ -118,60 +122,63 @@ impl ShardKv {
         actions
     }
 
-    fn pull(&self, shard: ShardId) -> Option<Action> {
+    fn pull_action(&self, shard: ShardId) -> Option<Action> {
         let state = self.state(shard);
         let Some(Phase::Pulling(pulling)) = &state.phase else { return None };
         Some(Action::Pull {
             shard,
-            config: ConfigNum(state.acquired),
+            config: ConfigNum(state.acquired_config),
             from: GroupId(pulling.from),
             cursor: pulling.cursor.clone().unwrap_or_default(),
-            seal: self.wants_seal(pulling),
+            seal: self.should_request_seal(pulling),
         })
     }
 
     /// Whether so little remains that the old owner should stop, or it has been chased long enough.
-    pub(crate) fn wants_seal(&self, pulling: &Pulling) -> bool {
+    pub(crate) fn should_request_seal(&self, pulling: &Pulling) -> bool {
         let limits = &self.options.limits;
         pulling.cursor.as_ref().is_some_and(|cursor| {
             cursor.phase() == TransferPhase::Delta
-                && (pulling.bytes_remaining <= limits.seal_when_bytes
+                && (pulling.bytes_remaining <= limits.seal_threshold_bytes
                     || cursor.rounds >= limits.delta_rounds_max)
         })
     }
 
-    pub(crate) fn resolved(&self, action: &Action, outcome: Outcome) -> Option<Kind> {
+    pub(crate) fn resolve_action(&self, action: &Action, outcome: Outcome) -> Option<Kind> {
         match (action, outcome) {
             (Action::FetchConfig { num }, Outcome::Config(Some(config))) => {
-                (config.number() == *num).then_some(Kind::Adopt(config))
+                (config.number() == *num).then_some(Kind::Reconfigure(config))
             }
-            (Action::Pull { shard, config, .. }, Outcome::Transfer(TransferAnswer::Chunk(chunk))) => {
-                let fits = chunk.shard == shard.get() && chunk.config == config.get();
-                fits.then_some(Kind::InsertShards(chunk))
+            (Action::Pull { shard, config, .. }, Outcome::Transfer(TransferReply::Chunk(chunk))) => {
+                let is_match = chunk.shard == shard.get() && chunk.config == config.get();
+                is_match.then_some(Kind::InsertShards(chunk))
             }
-            (Action::Pull { shard, config, .. }, Outcome::Transfer(TransferAnswer::OutDated)) => {
-                Some(Kind::AbandonMove(AtConfig { shard: shard.get(), config: config.get() }))
+            (Action::Pull { shard, config, .. }, Outcome::Transfer(TransferReply::OutDated)) => {
+                Some(Kind::AbandonMove(MoveId { shard: shard.get(), config: config.get() }))
             }
             (Action::DeleteAtSource { shard, config, .. }, Outcome::SourceDeleted) => {
-                Some(Kind::Acknowledge(AtConfig { shard: shard.get(), config: config.get() }))
+                Some(Kind::AckSourceGc(MoveId { shard: shard.get(), config: config.get() }))
             }
             (Action::Report { settled }, Outcome::Reported) => {
-                Some(Kind::Reported(Reported { settled: settled.get() }))
+                Some(Kind::SettledReported(SettledReported { settled: settled.get() }))
             }
             (Action::Expire { shard }, Outcome::Now(now_ms)) => {
                 let next = self.shards.get(*shard)?.next_expiry_ms;
-                let due = next != 0 && next <= now_ms;
-                due.then_some(Kind::Expire(Tick { shard: shard.get(), now_ms }))
+                let is_due = next != 0 && next <= now_ms;
+                is_due.then_some(Kind::Expire(Tick { shard: shard.get(), now_ms }))
             }
             (Action::AwaitRestore { restore }, Outcome::RestorePublished) => {
                 Some(Kind::PublishRestore(PublishRestore { restore: *restore }))
             }
-            (Action::AwaitRestore { restore }, Outcome::RestoreAbandoned(fresh)) => {
-                Some(Kind::AbandonRestore(AbandonRestore { restore: *restore, fresh: fresh.get() }))
+            (Action::AwaitRestore { restore }, Outcome::RestoreAbandoned(fresh_config)) => {
+                Some(Kind::AbandonRestore(AbandonRestore {
+                    restore: *restore,
+                    fresh_config: fresh_config.get(),
+                }))
             }
-            (Action::AwaitFreeze { freeze, beat, .. }, Outcome::Lapsed) => {
-                let due = self.freezes.get(freeze).is_some_and(|row| row.beat == *beat);
-                due.then_some(Kind::LapseFreeze(LapseFreeze { freeze: *freeze, beat: *beat }))
+            (Action::AwaitFreezeExpiry { freeze, renewals, .. }, Outcome::LeaseExpired) => {
+                let is_due = self.freezes.get(freeze).is_some_and(|row| row.renewals == *renewals);
+                is_due.then_some(Kind::ExpireFreeze(ExpireFreeze { freeze: *freeze, renewals: *renewals }))
             }
             _ => None,
         }

@@ -8,36 +8,36 @@ use flotilla_types::engine::prefix_end;
 use flotilla_types::{EngineError, Reader, ShardId};
 
 use crate::api::TransferPhase;
-use crate::kv::ShardKv;
-use crate::rows::{RowKey, Table};
+use crate::rows::{KeySpace, RowKey};
 use crate::state::{Phase, Pulling, ShardState};
+use crate::state_machine::ShardKv;
 
 const SEED: u64 = 0x517c_c1b7_2722_0a95;
 
 /// The mix so far.
-struct Digest(u64);
+struct RowHasher(u64);
 
-impl Digest {
-    fn word(&mut self, word: u64) {
+impl RowHasher {
+    fn write_u64(&mut self, word: u64) {
         self.0 = (self.0.rotate_left(5) ^ word).wrapping_mul(SEED);
         // A product's low bits never see its high ones; let them, or changes in high bytes could be lost.
         self.0 ^= self.0 >> 32;
     }
 
-    fn bytes(&mut self, bytes: &[u8]) {
-        self.word(bytes.len() as u64);
+    fn write_bytes(&mut self, bytes: &[u8]) {
+        self.write_u64(bytes.len() as u64);
         let (words, rest) = bytes.as_chunks::<8>();
-        words.iter().for_each(|word| self.word(u64::from_le_bytes(*word)));
+        words.iter().for_each(|word| self.write_u64(u64::from_le_bytes(*word)));
         let mut tail = [0; 8];
         tail[..rest.len()].copy_from_slice(rest);
-        self.word(u64::from_le_bytes(tail));
+        self.write_u64(u64::from_le_bytes(tail));
     }
 
-    fn range(&mut self, rows: &dyn Reader, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
+    fn write_range(&mut self, rows: &dyn Reader, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         for row in rows.scan(start, end) {
             let (key, value) = row?;
-            self.bytes(&key);
-            self.bytes(&value);
+            self.write_bytes(&key);
+            self.write_bytes(&value);
         }
         Ok(())
     }
@@ -45,31 +45,31 @@ impl Digest {
 
 impl ShardKv {
     pub(crate) fn digest(&self, rows: &dyn Reader) -> Result<u64, EngineError> {
-        let mut digest = Digest(SEED);
-        digest.range(rows, b"", &RowKey::SHARD_ROWS)?;
+        let mut hasher = RowHasher(SEED);
+        hasher.write_range(rows, b"", &RowKey::SHARD_ROWS)?;
         for (shard, state) in self.shards.iter() {
-            if let Some((start, end)) = self.settled_rows(shard, state) {
-                digest.range(rows, &start, &end)?;
+            if let Some((start, end)) = self.digest_range(shard, state) {
+                hasher.write_range(rows, &start, &end)?;
             }
         }
-        Ok(digest.0)
+        Ok(hasher.0)
     }
 
     // The rows that every replica has that has applied so much. Those that travel beside their commands may be there earlier, after a
     // crash.
-    fn settled_rows(&self, shard: ShardId, state: &ShardState) -> Option<(Vec<u8>, Vec<u8>)> {
+    fn digest_range(&self, shard: ShardId, state: &ShardState) -> Option<(Vec<u8>, Vec<u8>)> {
         let prefix = state.prefix(shard);
         let (start, end) = (prefix.encode(), prefix_end(&prefix.encode()));
         match state.phase.as_ref()? {
             _ if self.is_restoring() => None,
             Phase::Pulling(Pulling { cursor, .. }) => match cursor.as_ref()? {
                 cursor if cursor.phase() == TransferPhase::Rows => {
-                    Some((start, prefix.key(Table::Data, &[&cursor.key])))
+                    Some((start, prefix.key(KeySpace::Data, &[&cursor.key])))
                 }
                 _ => Some((start, end)),
             },
             Phase::Serving(_) | Phase::BePulling(_) if state.has_rows() => Some((start, end)),
-            Phase::Serving(_) | Phase::BePulling(_) => Some((prefix.table_end(Table::Data), end)),
+            Phase::Serving(_) | Phase::BePulling(_) => Some((prefix.key_space_end(KeySpace::Data), end)),
         }
     }
 }

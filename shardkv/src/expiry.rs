@@ -4,43 +4,43 @@ use flotilla_types::{EngineError, Reader, ShardId, Txn};
 
 use crate::api::command::Tick;
 use crate::api::{Code, Reply, RowKind};
-use crate::kv::{ShardKv, done};
-use crate::rows::{RowKey, Table};
+use crate::rows::{KeySpace, RowKey};
 use crate::shard_txn::ShardTxn;
+use crate::state_machine::{ShardKv, ok_reply};
 
 impl ShardKv {
     /// Moves a shard's time on, so that a read can see a key expire.
     pub(crate) fn tick(&mut self, rows: &mut Txn<'_>, tick: Tick) -> Reply {
         let shard = ShardId(tick.shard);
-        if let Some(refusal) = self.refusal(shard) {
+        if let Some(refusal) = self.refuse_unless_serving(shard) {
             return refusal;
         }
         // A tick that a read asked for before the freeze: the read is answered at the time of the freeze.
         if self.is_frozen() {
-            return self.served(shard, done());
+            return self.served_reply(shard, ok_reply());
         }
-        let mut txn = self.begin(rows, shard);
-        txn.pass_time(tick.now_ms);
+        let mut txn = self.begin_txn(rows, shard);
+        txn.advance_time(tick.now_ms);
         let state = txn.state;
-        self.store(rows, shard, state);
-        self.served(shard, done())
+        self.store_shard(rows, shard, state);
+        self.served_reply(shard, ok_reply())
     }
 
     /// Removes some keys whose time has come. For space only: an expired key is absent from every answer whether its row
     /// is there or not, and so the write counter stands still.
     pub(crate) fn expire(&mut self, rows: &mut Txn<'_>, tick: Tick) -> Result<Reply, EngineError> {
         let shard = ShardId(tick.shard);
-        match self.refusal(shard) {
+        match self.refuse_unless_serving(shard) {
             Some(refusal) if refusal.code() == Code::Invalid => return Ok(refusal),
-            Some(_) => return Ok(done()),
+            Some(_) => return Ok(ok_reply()),
             None => {}
         }
-        let mut txn = self.begin(rows, shard);
-        txn.pass_time(tick.now_ms);
+        let mut txn = self.begin_txn(rows, shard);
+        txn.advance_time(tick.now_ms);
         txn.remove_expired()?;
         let state = txn.state;
-        self.store(rows, shard, state);
-        Ok(done())
+        self.store_shard(rows, shard, state);
+        Ok(ok_reply())
     }
 }
 
@@ -49,8 +49,8 @@ impl ShardTxn<'_, '_> {
         let prefix = self.prefix();
         let max = self.limits.expire_keys_max;
         // None is earlier. From the table's start an engine would step over all that were removed before, each time.
-        let start = prefix.key(Table::Expiry, &[&self.state.next_expiry_ms.to_be_bytes()]);
-        let rows = self.rows.scan(&start, &prefix.table_end(Table::Expiry)).take(max + 1);
+        let start = prefix.key(KeySpace::Expiry, &[&self.state.next_expiry_ms.to_be_bytes()]);
+        let rows = self.rows.scan(&start, &prefix.key_space_end(KeySpace::Expiry)).take(max + 1);
         let earliest =
             rows.map(|row| Ok(RowKey::decode(&row?.0))).collect::<Result<Vec<_>, EngineError>>()?;
         self.state.next_expiry_ms = 0;
@@ -62,8 +62,8 @@ impl ShardTxn<'_, '_> {
                 self.state.next_expiry_ms = at_ms;
                 return Ok(());
             }
-            let place = self.place(&key)?;
-            self.set_data(&key, place, None);
+            let location = self.locate(&key)?;
+            self.set_data(&key, location, None);
             self.log_change(RowKind::Data, &key, key.len())?;
         }
         Ok(())

@@ -10,14 +10,14 @@ use flotilla_types::slot::SLOTS;
 use flotilla_types::{EngineError, Reader, ShardId};
 
 use crate::api::{Row, RowKind};
-use crate::kv::ShardKv;
-use crate::rows::{TABLE_PREFIX_BYTES, Table};
+use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace};
 use crate::state::ShardState;
-use crate::values::{DataRow, SessionRow, sound};
+use crate::state_machine::ShardKv;
+use crate::values::{DataRow, SessionRow, or_corrupt};
 
 /// A shard that can be read out, and its numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Exported {
+pub struct ShardExportInfo {
     /// The shard.
     pub shard: ShardId,
     /// Its write counter: no version is greater.
@@ -66,7 +66,7 @@ impl ExportRow {
 
 /// The shards that a shard's rows go to in a cluster with another number of shards. Its sessions go to all of them, as a retry
 /// may come for any of its keys.
-pub fn heirs(shard: ShardId, shards: u32, new_shards: u32) -> impl Iterator<Item = ShardId> {
+pub fn overlapping_shards(shard: ShardId, shards: u32, new_shards: u32) -> impl Iterator<Item = ShardId> {
     let first_slot = |shard: u32| (shard * SLOTS).div_ceil(shards);
     let new_shard = move |slot: u32| slot * new_shards / SLOTS;
     let (first, last) = (first_slot(shard.get()), first_slot(shard.get() + 1) - 1);
@@ -75,15 +75,15 @@ pub fn heirs(shard: ShardId, shards: u32, new_shards: u32) -> impl Iterator<Item
 
 impl ShardKv {
     /// The shards that serve here, and what is known of them.
-    pub fn exports(&self) -> Vec<Exported> {
-        let serving = self.shards.iter().filter(|(_, state)| state.serves());
-        serving.map(|(shard, state)| exported(shard, state)).collect()
+    pub fn exportable_shards(&self) -> Vec<ShardExportInfo> {
+        let serving = self.shards.iter().filter(|(_, state)| state.is_serving());
+        serving.map(|(shard, state)| shard_export_info(shard, state)).collect()
     }
 
     /// One of them.
-    pub fn export_of(&self, shard: ShardId) -> Option<Exported> {
-        let state = self.shards.get(shard).filter(|state| state.serves())?;
-        Some(exported(shard, state))
+    pub fn export_info(&self, shard: ShardId) -> Option<ShardExportInfo> {
+        let state = self.shards.get(shard).filter(|state| state.is_serving())?;
+        Some(shard_export_info(shard, state))
     }
 
     /// The rows of a serving shard with `begin <= position < end`, in order; none if it does not serve here.
@@ -94,31 +94,37 @@ impl ShardKv {
         begin: &[u8],
         end: &[u8],
     ) -> impl Iterator<Item = Result<ExportRow, EngineError>> + 'r {
-        let range = self.shards.get(shard).filter(|state| state.serves()).map(|state| {
+        let range = self.shards.get(shard).filter(|state| state.is_serving()).map(|state| {
             let prefix = state.prefix(shard);
-            let start = [&prefix.encode()[..], if begin.is_empty() { &[Table::Data as u8] } else { begin }];
+            let start =
+                [&prefix.encode()[..], if begin.is_empty() { &[KeySpace::Data as u8] } else { begin }];
             let end = match end {
-                [] => prefix.table_end(Table::Session),
-                end => [&prefix.encode()[..], end].concat().min(prefix.table_end(Table::Session)),
+                [] => prefix.key_space_end(KeySpace::Session),
+                end => [&prefix.encode()[..], end].concat().min(prefix.key_space_end(KeySpace::Session)),
             };
             let (time_ms, floor_ms) = (state.time_ms, state.floor_ms);
-            rows.scan(&start.concat(), &end)
-                .filter_map(move |row| row.and_then(|row| read(row, time_ms, floor_ms)).transpose())
+            rows.scan(&start.concat(), &end).filter_map(move |row| {
+                row.and_then(|row| decode_visible_row(row, time_ms, floor_ms)).transpose()
+            })
         });
         range.into_iter().flatten()
     }
 }
 
-fn exported(shard: ShardId, state: &ShardState) -> Exported {
+fn shard_export_info(shard: ShardId, state: &ShardState) -> ShardExportInfo {
     let ShardState { counter, time_ms, floor_ms, bytes, sessions, .. } = *state;
-    Exported { shard, counter, time_ms, floor_ms, bytes, sessions }
+    ShardExportInfo { shard, counter, time_ms, floor_ms, bytes, sessions }
 }
 
 // None: a row that nobody can see any more.
-fn read((key, value): (Bytes, Bytes), time_ms: u64, floor_ms: u64) -> Result<Option<ExportRow>, EngineError> {
-    let (table, key) = (key[TABLE_PREFIX_BYTES - 1], key.slice(TABLE_PREFIX_BYTES..));
-    if table == Table::Data as u8 {
-        let row = sound(DataRow::decode(&value), "data")?;
+fn decode_visible_row(
+    (key, value): (Bytes, Bytes),
+    time_ms: u64,
+    floor_ms: u64,
+) -> Result<Option<ExportRow>, EngineError> {
+    let (key_space, key) = (key[KEY_SPACE_PREFIX_BYTES - 1], key.slice(KEY_SPACE_PREFIX_BYTES..));
+    if key_space == KeySpace::Data as u8 {
+        let row = or_corrupt(DataRow::decode(&value), "data")?;
         let DataRow { version, expires_at_ms, value } = row;
         let expired = expires_at_ms != 0 && expires_at_ms <= time_ms;
         return Ok((!expired).then_some(ExportRow {
@@ -129,7 +135,7 @@ fn read((key, value): (Bytes, Bytes), time_ms: u64, floor_ms: u64) -> Result<Opt
             value,
         }));
     }
-    let row = sound(SessionRow::decode(&value), "session")?;
+    let row = or_corrupt(SessionRow::decode(&value), "session")?;
     let live = row.issued_at_ms > floor_ms;
     Ok(live.then_some(ExportRow { kind: RowKind::Session, key, version: 0, expires_at_ms: 0, value }))
 }

@@ -6,56 +6,58 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_types::mutants::{self, Bug};
+use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ConfigNum, EngineError, GroupId, ShardId, Txn, shard_of_key};
 
-use crate::api::{Chunk, Code, Last, Reply, Row, RowKind, TransferCursor, TransferPhase};
-use crate::bulk::NewRow;
-use crate::check::check_key;
-use crate::kv::{ShardKv, done};
+use crate::api::{Chunk, Code, FinalShardState, Reply, Row, RowKind, TransferCursor, TransferPhase};
 use crate::rows::RowKey;
 use crate::session::decode_session;
-use crate::shard_txn::{Lane, ShardTxn};
+use crate::shard_txn::{SessionId, ShardTxn};
+use crate::sideload::NewRow;
 use crate::state::{Phase, Pulling, Serving};
-use crate::transfer::size;
+use crate::state_machine::{ShardKv, ok_reply};
+use crate::transfer::row_size;
+use crate::validate::check_key;
 use crate::values::{DataRow, SessionRow};
 
 /// To look for so many rows on a disk takes longer than a commit.
-const HEAVY_ROWS: usize = 32;
+const BLOCKING_ROWS_MIN: usize = 32;
 
 /// A row of a chunk that has been checked.
 enum CheckedRow {
     /// A data row that this incarnation cannot have yet: it comes from the base copy, in key order.
     /// With its stored bytes.
-    Fresh(Bytes, DataRow, Bytes),
+    New(Bytes, DataRow, Bytes),
     Data(Bytes, Option<DataRow>),
-    Session(Lane, Option<SessionRow>),
+    Session(SessionId, Option<SessionRow>),
 }
 
 impl ShardKv {
     pub(crate) fn insert_shards(&mut self, rows: &mut Txn<'_>, chunk: Chunk) -> Result<Reply, EngineError> {
         let (shard, config) = (ShardId(chunk.shard), ConfigNum(chunk.config));
-        let Some(pulling) = self.pulling_at(shard, config, chunk.cursor.as_ref()) else { return Ok(done()) };
-        let checked_rows = match check(&chunk, self.options.shards) {
+        let Some(pulling) = self.pulling_at(shard, config, chunk.cursor.as_ref()) else {
+            return Ok(ok_reply());
+        };
+        let checked_rows = match validate_chunk(&chunk, self.options.shards) {
             Ok(checked_rows) => checked_rows,
-            Err(what) => {
+            Err(reason) => {
                 let message = format!(
-                    "chunk of shard {shard} at configuration {config}: {what}; nothing was installed"
+                    "chunk of shard {shard} at configuration {config}: {reason}; nothing was installed"
                 );
                 return Ok(Reply::refused(Code::Invalid, message));
             }
         };
-        let bytes = match &chunk.bulk {
-            Some(bulk) => bulk.chunk_bytes,
-            None => chunk.rows.iter().map(|row| size(&row.key, row.value.as_ref()) as u64).sum(),
+        let bytes = match &chunk.sideloaded {
+            Some(sideloaded) => sideloaded.chunk_bytes,
+            None => chunk.rows.iter().map(|row| row_size(&row.key, row.value.as_ref()) as u64).sum(),
         };
-        let mut txn = self.begin(rows, shard);
-        match &chunk.bulk {
-            Some(bulk) => txn.take_bulk(bulk)?,
-            None => checked_rows.into_iter().try_for_each(|checked| txn.install(checked))?,
+        let mut txn = self.begin_txn(rows, shard);
+        match &chunk.sideloaded {
+            Some(sideloaded) => txn.accept_sideloaded(sideloaded)?,
+            None => checked_rows.into_iter().try_for_each(|validated| txn.install(validated))?,
         }
-        if ends_rows(&chunk) {
-            txn.end_bulk()?;
+        if ends_data_rows(&chunk) {
+            txn.wait_for_ingest()?;
         }
         let mut state = txn.state;
         let from = GroupId(pulling.from);
@@ -66,14 +68,14 @@ impl ShardKv {
                 bytes_remaining: chunk.remaining_bytes,
                 ..pulling
             }));
-            self.store(rows, shard, state);
-            return Ok(done());
+            self.store_shard(rows, shard, state);
+            return Ok(ok_reply());
         };
         start_serving(&mut state, last);
-        self.store(rows, shard, state);
+        self.store_shard(rows, shard, state);
         self.add_pending_source_gc(rows, config, shard, from);
         self.advance(rows, shard, config);
-        Ok(done())
+        Ok(ok_reply())
     }
 
     // The move this chunk continues, if the shard stands exactly there.
@@ -84,14 +86,17 @@ impl ShardKv {
         cursor: Option<&TransferCursor>,
     ) -> Option<Pulling> {
         let state = self.shards.get(shard)?;
-        if mutants::is(Bug::InstallTwice) && state.serves() && state.acquired == config.get() {
+        if mutants::is_injected(Mutant::InstallTwice)
+            && state.is_serving()
+            && state.acquired_config == config.get()
+        {
             return Some(Pulling::default());
         }
         let Some(Phase::Pulling(pulling)) = &state.phase else { return None };
         let start = TransferCursor::default();
-        let (here, there) = (pulling.cursor.as_ref().unwrap_or(&start), cursor.unwrap_or(&start));
-        let fits = here == there || mutants::is(Bug::InstallTwice);
-        (state.acquired == config.get() && fits).then(|| pulling.clone())
+        let (current, requested) = (pulling.cursor.as_ref().unwrap_or(&start), cursor.unwrap_or(&start));
+        let is_match = current == requested || mutants::is_injected(Mutant::InstallTwice);
+        (state.acquired_config == config.get() && is_match).then(|| pulling.clone())
     }
 
     fn add_pending_source_gc(
@@ -106,34 +111,35 @@ impl ShardKv {
     }
 }
 
-fn is_in_rows(cursor: Option<&TransferCursor>) -> bool {
+fn is_copying_data_rows(cursor: Option<&TransferCursor>) -> bool {
     cursor.is_some_and(|cursor| cursor.phase() == TransferPhase::Rows)
 }
 
-fn ends_rows(chunk: &Chunk) -> bool {
-    is_in_rows(chunk.cursor.as_ref()) && !is_in_rows(chunk.next.as_ref())
+fn ends_data_rows(chunk: &Chunk) -> bool {
+    is_copying_data_rows(chunk.cursor.as_ref()) && !is_copying_data_rows(chunk.next.as_ref())
 }
 
 /// Whether installing a chunk looks for many rows that it replaces, or waits for the tables that came before
 /// it.
-pub(crate) fn is_heavy(chunk: &Chunk) -> bool {
-    ends_rows(chunk) || !is_in_rows(chunk.next.as_ref()) && chunk.rows.len() >= HEAVY_ROWS
+pub(crate) fn may_block(chunk: &Chunk) -> bool {
+    ends_data_rows(chunk)
+        || !is_copying_data_rows(chunk.next.as_ref()) && chunk.rows.len() >= BLOCKING_ROWS_MIN
 }
 
 // Pulling -> Serving. The counter, time and floor only grow, so that no version is issued twice, no expired
 // key reappears, and no forgotten retry looks new.
-fn start_serving(state: &mut crate::state::ShardState, last: Last) {
-    if !mutants::is(Bug::CounterNotMoved) {
+fn start_serving(state: &mut crate::state::ShardState, last: FinalShardState) {
+    if !mutants::is_injected(Mutant::CounterNotMoved) {
         state.counter = state.counter.max(last.counter);
     }
     state.time_ms = state.time_ms.max(last.time_ms);
     state.floor_ms = state.floor_ms.max(last.floor_ms);
-    state.handed_to = 0;
+    state.moved_to = 0;
     state.phase = Some(Phase::Serving(Serving {}));
 }
 
 // A chunk comes from another group through checksums; what is checked here is what the state relies on.
-fn check(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'static str> {
+fn validate_chunk(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'static str> {
     let cursor = chunk.cursor.clone().unwrap_or_default();
     let mut base = (cursor.phase() == TransferPhase::Rows).then_some(cursor.key);
     let mut checked_rows = Vec::with_capacity(chunk.rows.len());
@@ -151,10 +157,10 @@ fn check(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'static str> {
     }
     match (&chunk.next, &chunk.last) {
         (None, None) => Err("neither a next cursor nor the end"),
-        (Some(next), None) if turns_back(&chunk.cursor.clone().unwrap_or_default(), next) => {
+        (Some(next), None) if moves_backwards(&chunk.cursor.clone().unwrap_or_default(), next) => {
             Err("the next cursor is before the present one")
         }
-        (Some(next), None) if stays_behind(next, checked_rows.last()) => {
+        (Some(next), None) if is_behind_rows(next, checked_rows.last()) => {
             Err("the next cursor is not past the rows")
         }
         _ => Ok(checked_rows),
@@ -162,12 +168,12 @@ fn check(chunk: &Chunk, shards: u32) -> Result<Vec<CheckedRow>, &'static str> {
 }
 
 /// The rows of a chunk, if it can be installed and brings nothing but new data rows.
-pub(crate) fn all_new(chunk: &Chunk, shards: u32) -> Option<Vec<NewRow>> {
-    let new = |checked| match checked {
-        CheckedRow::Fresh(key, row, stored) => Some((key, row, stored)),
+pub(crate) fn new_data_rows(chunk: &Chunk, shards: u32) -> Option<Vec<NewRow>> {
+    let new = |validated| match validated {
+        CheckedRow::New(key, row, stored) => Some((key, row, stored)),
         CheckedRow::Data(..) | CheckedRow::Session(..) => None,
     };
-    check(chunk, shards).ok()?.into_iter().map(new).collect()
+    validate_chunk(chunk, shards).ok()?.into_iter().map(new).collect()
 }
 
 fn check_data_row(
@@ -184,40 +190,40 @@ fn check_data_row(
         return Ok(CheckedRow::Data(row.key.clone(), None));
     };
     let data = DataRow::decode(value).ok_or("a data row does not decode")?;
-    let is_fresh = base.as_ref().is_some_and(|from| from.is_empty() || *from <= row.key);
-    if is_fresh {
+    let is_new = base.as_ref().is_some_and(|from| from.is_empty() || *from <= row.key);
+    if is_new {
         // The next one must be greater: the key with a zero byte behind it is the least such.
         *base = Some([&row.key[..], &[0]].concat().into());
-        return Ok(CheckedRow::Fresh(row.key.clone(), data, value.clone()));
+        return Ok(CheckedRow::New(row.key.clone(), data, value.clone()));
     }
     *base = None;
     Ok(CheckedRow::Data(row.key.clone(), Some(data)))
 }
 
-fn turns_back(cursor: &TransferCursor, next: &TransferCursor) -> bool {
+fn moves_backwards(cursor: &TransferCursor, next: &TransferCursor) -> bool {
     let is_known = TransferPhase::try_from(next.phase).is_ok();
     !is_known || next.phase < cursor.phase || (next.phase == cursor.phase && next.key < cursor.key)
 }
 
-// In the base copy of data rows, whatever is at or past the cursor is not here yet: `Fresh` rests on that.
-fn stays_behind(next: &TransferCursor, last: Option<&CheckedRow>) -> bool {
+// In the base copy of data rows, whatever is at or past the cursor is not here yet: `New` rests on that.
+fn is_behind_rows(next: &TransferCursor, last: Option<&CheckedRow>) -> bool {
     next.phase() == TransferPhase::Rows
         && match last {
-            Some(CheckedRow::Fresh(key, ..)) => next.key <= key,
+            Some(CheckedRow::New(key, ..)) => next.key <= key,
             Some(_) => true,
             None => false,
         }
 }
 
 impl ShardTxn<'_, '_> {
-    fn install(&mut self, checked: CheckedRow) -> Result<(), EngineError> {
-        match checked {
-            CheckedRow::Fresh(key, row, stored) => {
-                self.set_stored(&key, self.vacant(&key), Some((&row, stored)))
+    fn install(&mut self, validated: CheckedRow) -> Result<(), EngineError> {
+        match validated {
+            CheckedRow::New(key, row, stored) => {
+                self.set_encoded_data(&key, self.locate_new(&key), Some((&row, stored)))
             }
             CheckedRow::Data(key, row) => {
-                let place = self.place(&key)?;
-                self.set_data(&key, place, row.as_ref());
+                let location = self.locate(&key)?;
+                self.set_data(&key, location, row.as_ref());
             }
             CheckedRow::Session(lane, row) => {
                 let before = self.session(lane)?;

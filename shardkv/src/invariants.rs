@@ -3,7 +3,7 @@
 //! They are debug assertions: they run in tests and in the simulator, and a release build does not stop for
 //! them, because no command may crash a server. Apply refuses every command that would violate one.
 
-use flotilla_types::mutants::{self, Bug};
+use flotilla_types::mutants::{self, Mutant};
 
 use crate::state::{GroupRow, Phase, Pulling, ShardState};
 
@@ -17,23 +17,23 @@ pub(crate) fn shard_violation(
 ) -> Option<&'static str> {
     // This injected bug installs chunks into a serving shard. The history checkers must be the ones to find
     // it.
-    if mutants::is(Bug::InstallTwice) {
+    if mutants::is_injected(Mutant::InstallTwice) {
         return None;
     }
     let is_reset = is_restoring && new.counter == 0;
-    let takes_rows = old.serves() || matches!(old.phase, Some(Phase::Pulling(_)));
+    let accepts_rows = old.is_serving() || matches!(old.phase, Some(Phase::Pulling(_)));
     let counts = |state: &ShardState| (state.keys, state.bytes, state.sessions);
     let is_unchanged = new.counter == old.counter && (new.phase.is_none() || counts(new) == counts(old));
     first_violation([
         (is_legal_transition(old.phase.as_ref(), new.phase.as_ref()), "illegal phase transition"),
         (
-            old.phase.is_none() || new.acquired == old.acquired || is_reset,
+            old.phase.is_none() || new.acquired_config == old.acquired_config || is_reset,
             "a present shard changed its prefix",
         ),
         (new.counter >= old.counter || is_reset, "the write counter went back"),
         (new.time_ms >= old.time_ms, "the shard's time went back"),
         (new.floor_ms >= old.floor_ms, "the session floor went back"),
-        (takes_rows || is_unchanged, "an absent or sealed shard was written to"),
+        (accepts_rows || is_unchanged, "an absent or sealed shard was written to"),
         (new.phase.is_some() || counts(new) == (0, 0, 0), "an absent shard counts rows"),
     ])
 }
@@ -43,9 +43,12 @@ pub(crate) fn group_violation(old: &GroupRow, new: &GroupRow) -> Option<&'static
     first_violation([
         (matches!(new.config.checked_sub(old.config), Some(0 | 1)), "configurations must advance by one"),
         ((old.reported..=new.config).contains(&new.reported), "the reported configuration is out of range"),
-        (new.deaths >= old.deaths, "the number of deleted shards went back"),
-        (new.thawed >= old.thawed && new.thaws >= old.thaws, "a thaw was forgotten"),
-        (old.restored == 0 || new.restored == old.restored, "a published restore was replaced"),
+        (new.gc_epoch >= old.gc_epoch, "the number of deleted shards went back"),
+        (new.max_thawed_id >= old.max_thawed_id && new.thaw_count >= old.thaw_count, "a thaw was forgotten"),
+        (
+            old.published_restore_id == 0 || new.published_restore_id == old.published_restore_id,
+            "a published restore was replaced",
+        ),
     ])
 }
 
@@ -66,8 +69,8 @@ fn is_legal_transition(old: Option<&Phase>, new: Option<&Phase>) -> bool {
         (Some(Serving(_)), Some(Serving(_))) => true,
         (Some(Serving(_)), Some(BePulling(new))) => !new.sealed,
         (Some(BePulling(old)), Some(BePulling(new))) => {
-            let is_same_move = (new.config, new.to, new.first) == (old.config, old.to, old.first);
-            is_same_move && new.changes >= old.changes && (new.sealed || !old.sealed)
+            let is_same_move = (new.config, new.to, new.base_change) == (old.config, old.to, old.base_change);
+            is_same_move && new.last_change >= old.last_change && (new.sealed || !old.sealed)
         }
         // A move can be rolled back only before the seal, and a shard can be deleted only after it.
         (Some(BePulling(old)), Some(Serving(_))) => !old.sealed,
@@ -85,14 +88,14 @@ mod tests {
     use super::*;
     use crate::state::{BePulling, Serving};
 
-    fn leaving(sealed: bool) -> Option<Phase> {
+    fn be_pulling(sealed: bool) -> Option<Phase> {
         Some(Phase::BePulling(BePulling { sealed, ..BePulling::default() }))
     }
 
     #[test]
     fn only_the_documented_phase_transitions_are_legal() {
         let pulling = Some(Phase::Pulling(Pulling::default()));
-        let phases = [None, pulling, Some(Phase::Serving(Serving {})), leaving(false), leaving(true)];
+        let phases = [None, pulling, Some(Phase::Serving(Serving {})), be_pulling(false), be_pulling(true)];
         let successors = |old: &Option<Phase>| -> String {
             let legal = phases.iter().zip("APSBX".chars());
             legal
@@ -107,7 +110,7 @@ mod tests {
     #[test]
     fn regressions_and_writes_to_a_sealed_shard_are_violations() {
         let old =
-            ShardState { phase: leaving(true), counter: 5, time_ms: 5, floor_ms: 5, ..Default::default() };
+            ShardState { phase: be_pulling(true), counter: 5, time_ms: 5, floor_ms: 5, ..Default::default() };
         assert_eq!(shard_violation(&old, &old, false), None);
         for new in [
             ShardState { counter: 4, ..old.clone() },
@@ -115,7 +118,7 @@ mod tests {
             ShardState { time_ms: 4, ..old.clone() },
             ShardState { floor_ms: 4, ..old.clone() },
             ShardState { sessions: 1, ..old.clone() },
-            ShardState { acquired: 1, ..old.clone() },
+            ShardState { acquired_config: 1, ..old.clone() },
             ShardState { phase: None, keys: 1, ..old.clone() },
         ] {
             assert!(shard_violation(&old, &new, false).is_some(), "{new:?}");

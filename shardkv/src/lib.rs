@@ -68,40 +68,40 @@
 //! # Where to read on
 //!
 //! [`api`] is what is asked and answered. [`rows`] lists every key in the engine, [`values`] and [`state`] what stands
-//! under them. A write goes through `write`, `session` and `stage`; a move through `reconfigure`, `changelog` and `transfer` (the source),
+//! under them. A write goes through `write`, `session` and `staging`; a move through `reconfigure`, `changelog` and `transfer` (the source),
 //! `install` (the target) and `moves` (seal, death, acknowledgement). What is refused while a cloud migration holds the
 //! group still stands in `freeze`; how a dump is read out in [`export`], and how one comes back in `restore`.
 
 mod actions;
-mod bulk;
 mod changelog;
-mod check;
 mod digest;
 mod expiry;
 pub mod export;
 mod freeze;
-mod garbage;
-mod hint;
+mod gc;
 mod install;
 mod invariants;
-mod kv;
 mod moves;
 mod options;
 mod read;
 mod reconfigure;
 mod restore;
+mod routing;
 pub mod rows;
 mod session;
+mod shard_table;
 mod shard_txn;
-mod stage;
+mod sideload;
+mod staging;
 pub mod state;
+mod state_machine;
 mod status;
-mod table;
 mod transfer;
+mod validate;
 pub mod values;
 mod write;
 
 pub use actions::{Action, Outcome};
 pub use flotilla_shardkv_api as api;
-pub use kv::ShardKv;
 pub use options::{KvLimits, Options};
+pub use state_machine::ShardKv;

@@ -34,7 +34,7 @@ pub struct KvLimits {
     /// The most bytes of values that a batch which also writes may read: they are remembered for its retries.
     pub batch_reads_bytes_max: usize,
     /// The new owner asks for the seal once no more than this is said to remain, in bytes.
-    pub seal_when_bytes: u64,
+    pub seal_threshold_bytes: u64,
     /// ... or after so many rounds of changes, the first and those that were hardly smaller than the one before, or sustained writes
     /// would put the seal off for ever.
     pub delta_rounds_max: u32,
@@ -49,7 +49,7 @@ impl Default for KvLimits {
             session_window_ms: 60 * 60 * 1000,
             future_skew_max_ms: 60 * 1000,
             batch_reads_bytes_max: 16 * 1024,
-            seal_when_bytes: 64 * 1024,
+            seal_threshold_bytes: 64 * 1024,
             delta_rounds_max: 7,
             expire_keys_max: 256,
         }

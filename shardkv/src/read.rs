@@ -4,18 +4,18 @@ use bytes::Bytes;
 use flotilla_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
 use flotilla_types::{EngineError, Reader, ShardId, shard_of_key};
 
-use crate::api::{Answer, Code, Reply, ScanPage, ScanRow};
-use crate::check::check_key;
-use crate::kv::ShardKv;
-use crate::rows::{TABLE_PREFIX_BYTES, Table};
+use crate::api::{Code, QueryResult, Reply, ScanPage, ScanRow};
+use crate::rows::{KEY_SPACE_PREFIX_BYTES, KeySpace};
 use crate::shard_txn::read_data;
-use crate::values::{DataRow, sound};
+use crate::state_machine::ShardKv;
+use crate::validate::check_key;
+use crate::values::{DataRow, or_corrupt};
 
 /// How many expired rows a page may pass over before it ends, so that its cost is bounded.
-const PASSED_ROWS_MAX: usize = 4 * SCAN_ROWS_MAX;
+const SKIPPED_ROWS_MAX: usize = 4 * SCAN_ROWS_MAX;
 
 /// `Query::Scan`.
-pub(crate) struct Range {
+pub(crate) struct ScanRange {
     pub(crate) start: Bytes,
     pub(crate) end: Bytes,
     pub(crate) rows_max: usize,
@@ -23,18 +23,18 @@ pub(crate) struct Range {
 }
 
 /// What a row is to a reader.
-enum Seen {
+enum Visibility {
     Live,
     Expired,
     /// It has expired on the leader's clock, but not in the shard's time: which of the two holds must be in the log first.
-    Due,
+    NeedsTick,
 }
 
-fn seen(row: &DataRow, time_ms: u64, now_ms: u64) -> Seen {
+fn visibility(row: &DataRow, time_ms: u64, now_ms: u64) -> Visibility {
     match (row.is_expired(time_ms), row.is_expired(now_ms)) {
-        (true, _) => Seen::Expired,
-        (false, true) => Seen::Due,
-        (false, false) => Seen::Live,
+        (true, _) => Visibility::Expired,
+        (false, true) => Visibility::NeedsTick,
+        (false, false) => Visibility::Live,
     }
 }
 
@@ -45,31 +45,31 @@ impl ShardKv {
         shard: ShardId,
         key: &Bytes,
         now_ms: u64,
-    ) -> Result<Answer, EngineError> {
-        if let Some(refusal) = self.refusal(shard) {
-            return Ok(Answer::Reply(refusal));
+    ) -> Result<QueryResult, EngineError> {
+        if let Some(refusal) = self.refuse_unless_serving(shard) {
+            return Ok(QueryResult::Reply(refusal));
         }
         if let Err(refusal) = self.check_key_shard(shard, key) {
-            return Ok(Answer::Reply(self.signed(refusal)));
+            return Ok(QueryResult::Reply(self.with_gid(refusal)));
         }
         let state = self.state(shard);
-        let now_ms = self.reader_clock(now_ms);
+        let now_ms = self.read_time_ms(now_ms);
         let absent = Reply { code: Code::NoKey.into(), version: state.counter, ..Reply::default() };
-        let row_key = state.prefix(shard).key(Table::Data, &[key]);
+        let row_key = state.prefix(shard).key(KeySpace::Data, &[key]);
         let row = if state.has_rows() { read_data(rows, &row_key)? } else { None };
         let reply = match row {
             None => absent,
-            Some(row) => match seen(&row, state.time_ms, now_ms) {
-                Seen::Due => return Ok(Answer::TickFirst(shard)),
-                Seen::Expired => absent,
-                Seen::Live => Reply { value: Some(row.value), version: row.version, ..Reply::ok() },
+            Some(row) => match visibility(&row, state.time_ms, now_ms) {
+                Visibility::NeedsTick => return Ok(QueryResult::NeedsTick(shard)),
+                Visibility::Expired => absent,
+                Visibility::Live => Reply { value: Some(row.value), version: row.version, ..Reply::ok() },
             },
         };
-        Ok(Answer::Reply(self.served(shard, reply)))
+        Ok(QueryResult::Reply(self.served_reply(shard, reply)))
     }
 
     // While the group is frozen, time stands still.
-    fn reader_clock(&self, now_ms: u64) -> u64 {
+    fn read_time_ms(&self, now_ms: u64) -> u64 {
         if self.is_frozen() { 0 } else { now_ms }
     }
 
@@ -86,60 +86,60 @@ impl ShardKv {
         &self,
         rows: &dyn Reader,
         shard: ShardId,
-        range: &Range,
+        range: &ScanRange,
         now_ms: u64,
-    ) -> Result<Answer, EngineError> {
-        if let Some(refusal) = self.refusal(shard) {
-            return Ok(Answer::Reply(refusal));
+    ) -> Result<QueryResult, EngineError> {
+        if let Some(refusal) = self.refuse_unless_serving(shard) {
+            return Ok(QueryResult::Reply(refusal));
         }
-        let (state, now_ms) = (self.state(shard), self.reader_clock(now_ms));
+        let (state, now_ms) = (self.state(shard), self.read_time_ms(now_ms));
         let prefix = state.prefix(shard);
-        let start = prefix.key(Table::Data, &[&range.start]);
+        let start = prefix.key(KeySpace::Data, &[&range.start]);
         let end = if range.end.is_empty() {
-            prefix.table_end(Table::Data)
+            prefix.key_space_end(KeySpace::Data)
         } else {
-            prefix.key(Table::Data, &[&range.end])
+            prefix.key(KeySpace::Data, &[&range.end])
         };
-        let mut page = Page::new(range, self.served(shard, Reply::ok()).config, state.counter);
+        let mut page = PageBuilder::new(range, self.served_reply(shard, Reply::ok()).config, state.counter);
         let found = state.has_rows().then(|| rows.scan(&start, &end));
         for row in found.into_iter().flatten() {
             let (key, value) = row?;
-            let key = key.slice(TABLE_PREFIX_BYTES..);
+            let key = key.slice(KEY_SPACE_PREFIX_BYTES..);
             if page.is_full() {
                 page.page.next = Some(key);
                 break;
             }
-            let row = sound(DataRow::decode(&value), "data")?;
-            match seen(&row, state.time_ms, now_ms) {
-                Seen::Due => return Ok(Answer::TickFirst(shard)),
-                Seen::Expired => page.passed += 1,
-                Seen::Live => page.add(key, row),
+            let row = or_corrupt(DataRow::decode(&value), "data")?;
+            match visibility(&row, state.time_ms, now_ms) {
+                Visibility::NeedsTick => return Ok(QueryResult::NeedsTick(shard)),
+                Visibility::Expired => page.skipped += 1,
+                Visibility::Live => page.add(key, row),
             }
         }
-        Ok(Answer::Page(page.page))
+        Ok(QueryResult::Page(page.page))
     }
 }
 
 /// A page being filled.
-struct Page {
+struct PageBuilder {
     page: ScanPage,
     rows_max: usize,
     keys_only: bool,
     bytes: usize,
-    passed: usize,
+    skipped: usize,
 }
 
-impl Page {
-    fn new(range: &Range, config: u64, version: u64) -> Self {
+impl PageBuilder {
+    fn new(range: &ScanRange, config: u64, version: u64) -> Self {
         let page = ScanPage { config, version, ..ScanPage::default() };
         let rows_max = if range.rows_max == 0 { SCAN_ROWS_MAX } else { range.rows_max.min(SCAN_ROWS_MAX) };
-        Self { page, rows_max, keys_only: range.keys_only, bytes: 0, passed: 0 }
+        Self { page, rows_max, keys_only: range.keys_only, bytes: 0, skipped: 0 }
     }
 
     fn is_full(&self) -> bool {
         self.page.rows.len() >= self.rows_max
             || self.bytes >= SCAN_BYTES_MAX
-            || self.passed >= PASSED_ROWS_MAX
+            || self.skipped >= SKIPPED_ROWS_MAX
     }
 
     fn add(&mut self, key: Bytes, row: DataRow) {

@@ -23,61 +23,61 @@ use crate::actions::Action;
 use crate::api::command::Kind;
 use crate::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows, RestoreState};
 use crate::api::{Code, Reply, Row, RowKind};
-use crate::bulk::NewRow;
-use crate::check::check_key;
-use crate::kv::{ShardKv, done};
 use crate::rows::RowKey;
 use crate::session::decode_session;
-use crate::shard_txn::{Lane, ShardTxn};
+use crate::shard_txn::{SessionId, ShardTxn};
+use crate::sideload::NewRow;
 use crate::state::{GroupRow, ShardState};
-use crate::values::{DataRow, SessionRow, decode_u64, sound};
+use crate::state_machine::{ShardKv, ok_reply};
+use crate::validate::check_key;
+use crate::values::{DataRow, SessionRow, decode_u64, or_corrupt};
 
 /// When to ask a group again that is being restored.
-const LATER_MS: u64 = 500;
+const RESTORE_RETRY_MS: u64 = 500;
 /// The number of pieces of a file that is whole.
-const WHOLE: u64 = u64::MAX;
+const FILE_COMPLETE: u64 = u64::MAX;
 
 /// A row that has been checked.
-enum Piece {
+enum CheckedRow {
     /// The key, and the row with its stored bytes.
     Data(bytes::Bytes, DataRow, bytes::Bytes),
-    Session(Lane, SessionRow),
+    Session(SessionId, SessionRow),
 }
 
 impl ShardKv {
     /// Whether the group takes a dump, and serves nothing.
     pub fn is_restoring(&self) -> bool {
-        self.group.restoring != 0
+        self.group.open_restore_id != 0
     }
 
     /// The restore that is open here; 0: none.
     pub fn restoring_id(&self) -> u64 {
-        self.group.restoring
+        self.group.open_restore_id
     }
 
     /// Whether this restore is open here, or published.
     pub fn has_restore(&self, restore: u64) -> bool {
-        restore != 0 && [self.group.restoring, self.group.restored].contains(&restore)
+        restore != 0 && [self.group.open_restore_id, self.group.published_restore_id].contains(&restore)
     }
 
     /// A shard of this group that somebody has written to, if there is one.
-    pub fn used(&self) -> Option<ShardId> {
-        let untouched = |state: &ShardState| state.counter == 0 && state.keys == 0 && state.sessions == 0;
-        self.shards.iter().find(|(_, state)| !untouched(state)).map(|(shard, _)| shard)
+    pub fn first_written_shard(&self) -> Option<ShardId> {
+        let is_empty = |state: &ShardState| state.counter == 0 && state.keys == 0 && state.sessions == 0;
+        self.shards.iter().find(|(_, state)| !is_empty(state)).map(|(shard, _)| shard)
     }
 
     /// What a client hears meanwhile.
-    pub(crate) fn restoring(&self) -> Option<Reply> {
+    pub(crate) fn restoring_reply(&self) -> Option<Reply> {
         self.is_restoring().then(|| {
             let message = "this group is being restored from a dump: it serves when that is published";
-            let reply = Reply { retry_after_ms: LATER_MS, ..Reply::refused(Code::NotReady, message) };
-            self.signed(reply)
+            let reply = Reply { retry_after_ms: RESTORE_RETRY_MS, ..Reply::refused(Code::NotReady, message) };
+            self.with_gid(reply)
         })
     }
 
     /// Why a command may not be applied now; none: it may. Clients' commands are refused one by one, by the shard's refusal.
-    pub(crate) fn restored_out(&self, kind: &Kind) -> Option<Reply> {
-        let passes = matches!(
+    pub(crate) fn refuse_if_restoring(&self, kind: &Kind) -> Option<Reply> {
+        let is_allowed = matches!(
             kind,
             Kind::OpenRestore(_)
                 | Kind::RestoreRows(_)
@@ -87,19 +87,19 @@ impl ShardKv {
                 | Kind::Tick(_)
                 | Kind::Expire(_)
         );
-        self.restoring().filter(|_| !passes)
+        self.restoring_reply().filter(|_| !is_allowed)
     }
 
     pub(crate) fn open_restore(&mut self, rows: &mut Txn<'_>, open: OpenRestore) -> Reply {
         let OpenRestore { restore, config } = open;
-        if self.is_restoring() && self.group.restoring == restore {
-            return done();
+        if self.is_restoring() && self.group.open_restore_id == restore {
+            return ok_reply();
         }
         let refusal = if restore == 0 {
             Some((Code::Invalid, "a restore needs an id above 0".to_owned()))
-        } else if self.group.restored == restore {
+        } else if self.group.published_restore_id == restore {
             Some((Code::OutDated, "this restore is published here already".to_owned()))
-        } else if self.group.restored != 0 {
+        } else if self.group.published_restore_id != 0 {
             Some((
                 Code::Invalid,
                 "another restore is published here: restore into an empty cluster".to_owned(),
@@ -107,77 +107,86 @@ impl ShardKv {
         } else if self.is_restoring() {
             Some((Code::Invalid, "another restore is open here".to_owned()))
         } else if config != self.config().get() || self.settled() != self.config() {
-            let at = self.config();
+            let current = self.config();
             Some((
                 Code::NotReady,
-                format!("a restore needs configuration {config} settled: this group is at {at}"),
+                format!("a restore needs configuration {config} settled: this group is at {current}"),
             ))
         } else {
-            self.used().map(|shard| {
+            self.first_written_shard().map(|shard| {
                 (Code::Invalid, format!("shard {shard} was written to: restore into an empty cluster"))
             })
         };
         if let Some((code, message)) = refusal {
             return Reply::refused(code, message);
         }
-        self.store_group(rows, GroupRow { restoring: restore, ..self.group });
-        done()
+        self.store_group(rows, GroupRow { open_restore_id: restore, ..self.group });
+        ok_reply()
     }
 
     pub(crate) fn restore_rows(
         &mut self,
         rows: &mut Txn<'_>,
-        piece: RestoreRows,
+        batch: RestoreRows,
     ) -> Result<Reply, EngineError> {
-        let shard = ShardId(piece.shard);
-        if !self.is_restoring() || self.group.restoring != piece.restore {
+        let shard = ShardId(batch.shard);
+        if !self.is_restoring() || self.group.open_restore_id != batch.restore {
             return Ok(Reply::refused(Code::OutDated, "this restore is not open here"));
         }
-        if !self.shards.get(shard).is_some_and(ShardState::serves) {
+        if !self.shards.get(shard).is_some_and(ShardState::is_serving) {
             return Ok(Reply::refused(Code::Invalid, format!("shard {shard} is not of this group")));
         }
-        let taken = self.pieces(rows, piece.file, shard)?;
-        if piece.piece < taken {
-            return Ok(done());
+        let applied = self.restored_batches(rows, batch.file, shard)?;
+        if batch.batch < applied {
+            return Ok(ok_reply());
         }
-        if piece.piece > taken {
-            let message = format!("piece {} of file {}: {taken} comes first", piece.piece, piece.file);
+        if batch.batch > applied {
+            let message = format!("piece {} of file {}: {applied} comes first", batch.batch, batch.file);
             return Ok(Reply::refused(Code::NotReady, message));
         }
-        if piece.bulk.as_ref().is_some_and(|bulk| bulk.acquired != self.state(shard).acquired) {
-            let RestoreRows { file, piece, .. } = piece;
-            let message = format!("shard {shard} has begun anew since piece {piece} of file {file} was sent");
+        if batch
+            .sideloaded
+            .as_ref()
+            .is_some_and(|sideloaded| sideloaded.acquired_config != self.state(shard).acquired_config)
+        {
+            let RestoreRows { file, batch: number, .. } = batch;
+            let message =
+                format!("shard {shard} has begun anew since piece {number} of file {file} was sent");
             return Ok(Reply::refused(Code::NotReady, message));
         }
-        let checked: Result<Vec<_>, _> =
-            piece.rows.iter().map(|row| check(row, shard, self.options.shards)).collect();
-        let pieces = match checked {
-            Ok(pieces) => pieces,
-            Err(what) => {
-                let message = format!("file {} for shard {shard}: {what}; nothing was restored", piece.file);
+        let validated: Result<Vec<_>, _> =
+            batch.rows.iter().map(|row| validate_row(row, shard, self.options.shards)).collect();
+        let checked_rows = match validated {
+            Ok(checked_rows) => checked_rows,
+            Err(reason) => {
+                let message =
+                    format!("file {} for shard {shard}: {reason}; nothing was restored", batch.file);
                 return Ok(Reply::refused(Code::Invalid, message));
             }
         };
-        let mut txn = self.begin(rows, shard);
-        match &piece.bulk {
-            Some(bulk) => txn.take_bulk(bulk)?,
-            None => pieces.into_iter().try_for_each(|row| txn.restore(row))?,
+        let mut txn = self.begin_txn(rows, shard);
+        match &batch.sideloaded {
+            Some(sideloaded) => txn.accept_sideloaded(sideloaded)?,
+            None => checked_rows.into_iter().try_for_each(|row| txn.restore_row(row))?,
         }
         let mut state = txn.state;
-        state.counter = state.counter.max(piece.counter);
-        state.restored_time_ms = state.restored_time_ms.max(piece.time_ms);
-        state.floor_ms = state.floor_ms.max(piece.floor_ms);
-        self.store(rows, shard, state);
-        let taken = if piece.last { WHOLE } else { taken + 1 };
-        rows.put(RowKey::Restored { file: piece.file, shard }.encode(), taken.to_be_bytes().to_vec());
-        Ok(done())
+        state.counter = state.counter.max(batch.counter);
+        state.restored_time_ms = state.restored_time_ms.max(batch.time_ms);
+        state.floor_ms = state.floor_ms.max(batch.floor_ms);
+        self.store_shard(rows, shard, state);
+        let applied = if batch.last { FILE_COMPLETE } else { applied + 1 };
+        rows.put(
+            RowKey::RestoreProgress { file: batch.file, shard }.encode(),
+            applied.to_be_bytes().to_vec(),
+        );
+        Ok(ok_reply())
     }
 
     // How many pieces of a file a shard has taken; all of them: WHOLE.
-    fn pieces(&self, rows: &dyn Reader, file: u32, shard: ShardId) -> Result<u64, EngineError> {
-        match rows.get(&RowKey::Restored { file, shard }.encode())? {
+    fn restored_batches(&self, rows: &dyn Reader, file: u32, shard: ShardId) -> Result<u64, EngineError> {
+        match rows.get(&RowKey::RestoreProgress { file, shard }.encode())? {
             None => Ok(0),
-            Some(stored) => sound(decode_u64(&stored), "restored file"),
+            Some(stored) => or_corrupt(decode_u64(&stored), "restored file"),
         }
     }
 
@@ -189,35 +198,36 @@ impl ShardKv {
         file: u32,
         shard: ShardId,
     ) -> Result<RestoreState, EngineError> {
-        if restore != 0 && self.group.restored == restore {
+        if restore != 0 && self.group.published_restore_id == restore {
             return Ok(RestoreState::Published);
         }
-        if !self.is_restoring() || self.group.restoring != restore {
+        if !self.is_restoring() || self.group.open_restore_id != restore {
             return Ok(RestoreState::Unknown);
         }
-        let pieces = self.pieces(rows, file, shard)?;
-        Ok(RestoreState::Open { pieces, whole: pieces == WHOLE })
+        let batches = self.restored_batches(rows, file, shard)?;
+        Ok(RestoreState::Open { batches, complete: batches == FILE_COMPLETE })
     }
 
     pub(crate) fn publish_restore(&mut self, rows: &mut Txn<'_>, publish: PublishRestore) -> Reply {
         let restore = publish.restore;
-        if restore != 0 && self.group.restored == restore {
-            return done();
+        if restore != 0 && self.group.published_restore_id == restore {
+            return ok_reply();
         }
-        if !self.is_restoring() || self.group.restoring != restore {
+        if !self.is_restoring() || self.group.open_restore_id != restore {
             return Reply::refused(Code::OutDated, "this restore is not open here");
         }
-        let (start, end) = (RowKey::RESTORED, flotilla_types::engine::prefix_end(&RowKey::RESTORED));
+        let (start, end) =
+            (RowKey::RESTORE_PROGRESS, flotilla_types::engine::prefix_end(&RowKey::RESTORE_PROGRESS));
         // Nothing reads them again, in this round or later: a group is restored at most once.
-        rows.forget_range_later(start.to_vec(), end);
-        self.store_group(rows, GroupRow { restoring: 0, restored: restore, ..self.group });
-        let held: Vec<_> = self.shards.iter().map(|(shard, state)| (shard, state.clone())).collect();
-        let restored = |state: &ShardState| state.restored_time_ms != 0;
-        for (shard, mut state) in held.into_iter().filter(|(_, state)| restored(state)) {
+        rows.discard_and_delete_range(start.to_vec(), end);
+        self.store_group(rows, GroupRow { open_restore_id: 0, published_restore_id: restore, ..self.group });
+        let states: Vec<_> = self.shards.iter().map(|(shard, state)| (shard, state.clone())).collect();
+        let was_restored = |state: &ShardState| state.restored_time_ms != 0;
+        for (shard, mut state) in states.into_iter().filter(|(_, state)| was_restored(state)) {
             state.time_ms = state.time_ms.max(std::mem::take(&mut state.restored_time_ms));
-            self.store(rows, shard, state);
+            self.store_shard(rows, shard, state);
         }
-        done()
+        ok_reply()
     }
 }
 
@@ -229,38 +239,38 @@ impl ShardKv {
         rows: &mut Txn<'_>,
         abandon: AbandonRestore,
     ) -> Result<Reply, EngineError> {
-        if !self.is_restoring() || self.group.restoring != abandon.restore {
+        if !self.is_restoring() || self.group.open_restore_id != abandon.restore {
             return Ok(Reply::refused(Code::OutDated, "this restore is not open here"));
         }
-        if abandon.fresh <= self.group.config {
+        if abandon.fresh_config <= self.group.config {
             return Ok(Reply::refused(Code::Invalid, "a restore is given up under a new configuration"));
         }
         // One by one, for another restore may begin in the same round: there are a few for each file.
-        let end = flotilla_types::engine::prefix_end(&RowKey::RESTORED);
-        let taken: Result<Vec<_>, _> = rows.scan(&RowKey::RESTORED, &end).collect();
-        taken?.into_iter().for_each(|(key, _)| rows.delete(key));
-        let held: Vec<_> = self.shards.iter().map(|(shard, state)| (shard, state.clone())).collect();
-        let mut deaths = self.group.deaths;
-        for (shard, mut state) in held.into_iter().filter(|(_, state)| state.serves()) {
-            deaths += 1;
-            state.begin_anew(ConfigNum(abandon.fresh));
-            self.store(rows, shard, state);
+        let end = flotilla_types::engine::prefix_end(&RowKey::RESTORE_PROGRESS);
+        let progress_rows: Result<Vec<_>, _> = rows.scan(&RowKey::RESTORE_PROGRESS, &end).collect();
+        progress_rows?.into_iter().for_each(|(key, _)| rows.delete(key));
+        let states: Vec<_> = self.shards.iter().map(|(shard, state)| (shard, state.clone())).collect();
+        let mut gc_epoch = self.group.gc_epoch;
+        for (shard, mut state) in states.into_iter().filter(|(_, state)| state.is_serving()) {
+            gc_epoch += 1;
+            state.reset(ConfigNum(abandon.fresh_config));
+            self.store_shard(rows, shard, state);
         }
-        self.store_group(rows, GroupRow { restoring: 0, deaths, ..self.group });
-        Ok(done())
+        self.store_group(rows, GroupRow { open_restore_id: 0, gc_epoch, ..self.group });
+        Ok(ok_reply())
     }
 }
 
 /// The rows of a piece, if they are sound and none is of a session.
-pub(crate) fn all_new(piece: &RestoreRows, shards: u32) -> Option<Vec<NewRow>> {
-    let new = |row| match check(row, ShardId(piece.shard), shards) {
-        Ok(Piece::Data(key, row, stored)) => Some((key, row, stored)),
-        Ok(Piece::Session(..)) | Err(_) => None,
+pub(crate) fn new_data_rows(batch: &RestoreRows, shards: u32) -> Option<Vec<NewRow>> {
+    let new = |row| match validate_row(row, ShardId(batch.shard), shards) {
+        Ok(CheckedRow::Data(key, row, stored)) => Some((key, row, stored)),
+        Ok(CheckedRow::Session(..)) | Err(_) => None,
     };
-    piece.rows.iter().map(new).collect()
+    batch.rows.iter().map(new).collect()
 }
 
-fn check(row: &Row, shard: ShardId, shards: u32) -> Result<Piece, &'static str> {
+fn validate_row(row: &Row, shard: ShardId, shards: u32) -> Result<CheckedRow, &'static str> {
     let Some(value) = &row.value else { return Err("a row without a value") };
     match RowKind::try_from(row.kind) {
         Ok(RowKind::Data) if check_key(&row.key).is_err() || shard_of_key(&row.key, shards) != shard => {
@@ -268,10 +278,10 @@ fn check(row: &Row, shard: ShardId, shards: u32) -> Result<Piece, &'static str> 
         }
         Ok(RowKind::Data) => {
             let data = DataRow::decode(value).ok_or("a data row does not decode")?;
-            Ok(Piece::Data(row.key.clone(), data, value.clone()))
+            Ok(CheckedRow::Data(row.key.clone(), data, value.clone()))
         }
         Ok(RowKind::Session) => match decode_session(&row.key, Some(value)) {
-            Some((lane, Some(session))) => Ok(Piece::Session(lane, session)),
+            Some((lane, Some(session))) => Ok(CheckedRow::Session(lane, session)),
             _ => Err("a session row does not decode"),
         },
         Err(_) => Err("a row of an unknown kind: this node may be too old for it"),
@@ -279,13 +289,13 @@ fn check(row: &Row, shard: ShardId, shards: u32) -> Result<Piece, &'static str> 
 }
 
 impl ShardTxn<'_, '_> {
-    fn restore(&mut self, piece: Piece) -> Result<(), EngineError> {
-        match piece {
-            Piece::Data(key, row, stored) => {
+    fn restore_row(&mut self, checked_row: CheckedRow) -> Result<(), EngineError> {
+        match checked_row {
+            CheckedRow::Data(key, row, stored) => {
                 // A dump has each key once, which is checked in the end. So none is looked for: what is there may be of a later piece.
-                self.set_stored(&key, self.vacant(&key), Some((&row, stored)));
+                self.set_encoded_data(&key, self.locate_new(&key), Some((&row, stored)));
             }
-            Piece::Session(lane, row) => {
+            CheckedRow::Session(lane, row) => {
                 // A shard here may take over from several, each with a row of this lane: the latest write counts.
                 let before = self.session(lane)?;
                 if before.as_ref().is_none_or(|before| before.seq < row.seq) {

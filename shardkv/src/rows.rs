@@ -30,7 +30,7 @@ use crate::api::RowKind;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ShardPrefix {
     /// The configuration at which the shard came here.
-    pub acquired: ConfigNum,
+    pub acquired_config: ConfigNum,
     /// The shard.
     pub shard: ShardId,
 }
@@ -63,7 +63,7 @@ pub enum RowKey {
     },
     /// How many pieces of a dump's file a shard has taken, while a dump is restored. Value: 8 bytes big
     /// endian. Rewritten by each piece; deleted when the restore is published.
-    Restored {
+    RestoreProgress {
         /// The file.
         file: u32,
         /// The shard.
@@ -109,7 +109,7 @@ pub enum RowKey {
         number: u64,
     },
     /// The number of a row's change. Value: 8 bytes big endian. Rewritten with each change.
-    ChangeOf {
+    ChangeIndex {
         /// The shard's prefix.
         prefix: ShardPrefix,
         /// The kind of row that changed.
@@ -133,14 +133,14 @@ const CONFIG: u8 = 0x01;
 const SHARD: u8 = 0x02;
 const PENDING_SOURCE_GC: u8 = 0x03;
 const FREEZE: u8 = 0x04;
-const RESTORED: u8 = 0x05;
+const RESTORE_PROGRESS: u8 = 0x05;
 const GROUP: u8 = 0x06;
 const SHARD_ROW: u8 = 0x10;
 
 /// The tables under one shard prefix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Table {
+pub enum KeySpace {
     /// [`RowKey::Data`].
     Data = 0,
     /// [`RowKey::Session`].
@@ -149,14 +149,14 @@ pub enum Table {
     SessionAge = 2,
     /// [`RowKey::Change`].
     Change = 3,
-    /// [`RowKey::ChangeOf`].
-    ChangeOf = 4,
+    /// [`RowKey::ChangeIndex`].
+    ChangeIndex = 4,
     /// [`RowKey::Expiry`].
     Expiry = 5,
 }
 
 /// The length of a table's prefix: what stands before the part that is the table's own.
-pub const TABLE_PREFIX_BYTES: usize = 14;
+pub const KEY_SPACE_PREFIX_BYTES: usize = 14;
 
 impl ShardPrefix {
     /// Returns the bytes with which every key of the shard begins.
@@ -166,39 +166,39 @@ impl ShardPrefix {
 
     // With room for exactly so many bytes more: a vector without spare room becomes `Bytes` as it is.
     fn encode_with_capacity(self, more: usize) -> Vec<u8> {
-        let mut out = Vec::with_capacity(TABLE_PREFIX_BYTES - 1 + more);
+        let mut out = Vec::with_capacity(KEY_SPACE_PREFIX_BYTES - 1 + more);
         out.extend_from_slice(&self.bytes());
         out
     }
 
-    fn bytes(self) -> [u8; TABLE_PREFIX_BYTES - 1] {
-        let mut out = [SHARD_ROW; TABLE_PREFIX_BYTES - 1];
-        out[1..9].copy_from_slice(&self.acquired.get().to_be_bytes());
+    fn bytes(self) -> [u8; KEY_SPACE_PREFIX_BYTES - 1] {
+        let mut out = [SHARD_ROW; KEY_SPACE_PREFIX_BYTES - 1];
+        out[1..9].copy_from_slice(&self.acquired_config.get().to_be_bytes());
         out[9..].copy_from_slice(&self.shard.get().to_be_bytes());
         out
     }
 
     /// The key of [`RowKey::Session`]. An array, as each write looks its session up and then forgets the key.
-    pub(crate) fn session_key(self, client: ClientId, lane: u32) -> [u8; TABLE_PREFIX_BYTES + 12] {
-        let mut out = [Table::Session as u8; TABLE_PREFIX_BYTES + 12];
-        out[..TABLE_PREFIX_BYTES - 1].copy_from_slice(&self.bytes());
-        out[TABLE_PREFIX_BYTES..][..8].copy_from_slice(&client.get().to_be_bytes());
-        out[TABLE_PREFIX_BYTES + 8..].copy_from_slice(&lane.to_be_bytes());
+    pub(crate) fn session_key(self, client: ClientId, lane: u32) -> [u8; KEY_SPACE_PREFIX_BYTES + 12] {
+        let mut out = [KeySpace::Session as u8; KEY_SPACE_PREFIX_BYTES + 12];
+        out[..KEY_SPACE_PREFIX_BYTES - 1].copy_from_slice(&self.bytes());
+        out[KEY_SPACE_PREFIX_BYTES..][..8].copy_from_slice(&client.get().to_be_bytes());
+        out[KEY_SPACE_PREFIX_BYTES + 8..].copy_from_slice(&lane.to_be_bytes());
         out
     }
 
     /// The prefix of one table, followed by `rest`.
-    pub fn key(self, table: Table, rest: &[&[u8]]) -> Vec<u8> {
+    pub fn key(self, key_space: KeySpace, rest: &[&[u8]]) -> Vec<u8> {
         let mut out = self.encode_with_capacity(1 + rest.iter().map(|part| part.len()).sum::<usize>());
-        out.push(table as u8);
+        out.push(key_space as u8);
         rest.iter().for_each(|part| out.extend_from_slice(part));
         out
     }
 
     /// The end of a table: the first key that is not in it.
-    pub fn table_end(self, table: Table) -> Vec<u8> {
+    pub fn key_space_end(self, key_space: KeySpace) -> Vec<u8> {
         let mut out = self.encode_with_capacity(1);
-        out.push(table as u8 + 1);
+        out.push(key_space as u8 + 1);
         out
     }
 }
@@ -215,7 +215,7 @@ impl RowKey {
     /// The prefix of all freezes.
     pub const FREEZES: [u8; 1] = [FREEZE];
     /// The prefix of all files of a restore.
-    pub const RESTORED: [u8; 1] = [RESTORED];
+    pub const RESTORE_PROGRESS: [u8; 1] = [RESTORE_PROGRESS];
 
     /// The key's bytes.
     pub fn encode(&self) -> Vec<u8> {
@@ -226,25 +226,27 @@ impl RowKey {
             Self::PendingSourceGc { config, shard } => {
                 [&[PENDING_SOURCE_GC][..], &config.get().to_be_bytes(), &shard.get().to_be_bytes()].concat()
             }
-            Self::Restored { file, shard } => {
-                [&[RESTORED][..], &file.to_be_bytes(), &shard.get().to_be_bytes()].concat()
+            Self::RestoreProgress { file, shard } => {
+                [&[RESTORE_PROGRESS][..], &file.to_be_bytes(), &shard.get().to_be_bytes()].concat()
             }
             Self::Freeze { freeze } => [&[FREEZE][..], &freeze.to_be_bytes()].concat(),
-            Self::Data { prefix, key } => prefix.key(Table::Data, &[key]),
+            Self::Data { prefix, key } => prefix.key(KeySpace::Data, &[key]),
             Self::Session { prefix, client, lane } => prefix.session_key(*client, *lane).to_vec(),
             Self::SessionAge { prefix, bucket, client, lane } => prefix.key(
-                Table::SessionAge,
+                KeySpace::SessionAge,
                 &[&bucket.to_be_bytes(), &client.get().to_be_bytes(), &lane.to_be_bytes()],
             ),
-            Self::Change { prefix, number } => prefix.key(Table::Change, &[&number.to_be_bytes()]),
-            Self::ChangeOf { prefix, kind, key } => prefix.key(Table::ChangeOf, &[&[*kind as u8], key]),
-            Self::Expiry { prefix, at_ms, key } => prefix.key(Table::Expiry, &[&at_ms.to_be_bytes(), key]),
+            Self::Change { prefix, number } => prefix.key(KeySpace::Change, &[&number.to_be_bytes()]),
+            Self::ChangeIndex { prefix, kind, key } => {
+                prefix.key(KeySpace::ChangeIndex, &[&[*kind as u8], key])
+            }
+            Self::Expiry { prefix, at_ms, key } => prefix.key(KeySpace::Expiry, &[&at_ms.to_be_bytes(), key]),
         }
     }
 
     /// Reads a key; none: these bytes are no key of a shard group.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut input = Input { bytes, at: 0 };
+        let mut input = Decoder { bytes, offset: 0 };
         let key = match input.byte()? {
             GROUP => Self::Group,
             CONFIG => Self::Config { num: ConfigNum(input.u64()?) },
@@ -252,19 +254,20 @@ impl RowKey {
             PENDING_SOURCE_GC => {
                 Self::PendingSourceGc { config: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) }
             }
-            RESTORED => Self::Restored { file: input.u32()?, shard: ShardId(input.u32()?) },
+            RESTORE_PROGRESS => Self::RestoreProgress { file: input.u32()?, shard: ShardId(input.u32()?) },
             FREEZE => Self::Freeze { freeze: input.u64()? },
             SHARD_ROW => {
-                let prefix = ShardPrefix { acquired: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) };
-                Self::decode_table(prefix, input.byte()?, &mut input)?
+                let prefix =
+                    ShardPrefix { acquired_config: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) };
+                Self::decode_shard_row(prefix, input.byte()?, &mut input)?
             }
             _ => return None,
         };
-        input.is_done().then_some(key)
+        input.is_exhausted().then_some(key)
     }
 
-    fn decode_table(prefix: ShardPrefix, table: u8, input: &mut Input<'_>) -> Option<Self> {
-        Some(match table {
+    fn decode_shard_row(prefix: ShardPrefix, key_space: u8, input: &mut Decoder<'_>) -> Option<Self> {
+        Some(match key_space {
             0 => Self::Data { prefix, key: input.rest() },
             1 => Self::Session { prefix, client: ClientId(input.u64()?), lane: input.u32()? },
             2 => Self::SessionAge {
@@ -276,7 +279,7 @@ impl RowKey {
             3 => Self::Change { prefix, number: input.u64()? },
             4 => {
                 let kind = RowKind::try_from(i32::from(input.byte()?)).ok()?;
-                Self::ChangeOf { prefix, kind, key: input.rest() }
+                Self::ChangeIndex { prefix, kind, key: input.rest() }
             }
             5 => Self::Expiry { prefix, at_ms: input.u64()?, key: input.rest() },
             _ => return None,
@@ -285,24 +288,24 @@ impl RowKey {
 
     /// Returns the shard prefix of a key, if it has one.
     pub fn prefix_of(bytes: &Bytes) -> Option<ShardPrefix> {
-        let mut input = Input { bytes, at: 0 };
+        let mut input = Decoder { bytes, offset: 0 };
         if input.byte()? != SHARD_ROW {
             return None;
         }
-        Some(ShardPrefix { acquired: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) })
+        Some(ShardPrefix { acquired_config: ConfigNum(input.u64()?), shard: ShardId(input.u32()?) })
     }
 }
 
 /// Reads fixed-width parts; byte parts share the input's memory.
-pub(crate) struct Input<'a> {
+pub(crate) struct Decoder<'a> {
     pub(crate) bytes: &'a Bytes,
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
 }
 
-impl Input<'_> {
+impl Decoder<'_> {
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let part = self.bytes.get(self.at..self.at.checked_add(N)?)?;
-        self.at += N;
+        let part = self.bytes.get(self.offset..self.offset.checked_add(N)?)?;
+        self.offset += N;
         part.try_into().ok()
     }
 
@@ -323,19 +326,19 @@ impl Input<'_> {
     }
 
     pub(crate) fn slice(&mut self, len: usize) -> Option<Bytes> {
-        let end = self.at.checked_add(len)?;
-        let part = (end <= self.bytes.len()).then(|| self.bytes.slice(self.at..end))?;
-        self.at = end;
+        let end = self.offset.checked_add(len)?;
+        let part = (end <= self.bytes.len()).then(|| self.bytes.slice(self.offset..end))?;
+        self.offset = end;
         Some(part)
     }
 
     pub(crate) fn rest(&mut self) -> Bytes {
-        let part = self.bytes.slice(self.at..);
-        self.at = self.bytes.len();
+        let part = self.bytes.slice(self.offset..);
+        self.offset = self.bytes.len();
         part
     }
 
-    pub(crate) fn is_done(&self) -> bool {
-        self.at == self.bytes.len()
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.offset == self.bytes.len()
     }
 }

@@ -10,33 +10,33 @@
 //! applied twice.)
 
 use bytes::Bytes;
-use flotilla_types::mutants::{self, Bug};
+use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{EngineError, Reader};
 
 use crate::api::{Code, Reply, RowKind, WriteId};
-use crate::rows::{RowKey, Table};
-use crate::shard_txn::{Lane, ShardTxn, bucket_end};
+use crate::rows::{KeySpace, RowKey};
+use crate::shard_txn::{SessionId, ShardTxn, bucket_end};
 use crate::values::SessionRow;
 
 /// How many rows leave together when the table is full, and the most that one write removes: looking for the oldest
 /// row passes over the remains of those removed, so it is not done with each write.
-const EVICT_ROWS: usize = 64;
+const EVICT_BATCH_ROWS: usize = 64;
 
 /// What the session says of a write.
-pub(crate) enum Recall {
+pub(crate) enum SessionLookup {
     /// It has not been applied. With the lane's row as stored, live or gone.
     New(Option<SessionRow>),
     /// It has been applied; this is what was remembered.
-    Again(SessionRow),
+    Duplicate(SessionRow),
     /// It may have been applied, or never should be.
     Refused(Reply),
 }
 
 impl ShardTxn<'_, '_> {
     /// Looks a write up, after raising the floor by age.
-    pub(crate) fn recall(&mut self, id: WriteId) -> Result<Recall, EngineError> {
-        if let Some(refusal) = self.too_new(id) {
-            return Ok(Recall::Refused(refusal));
+    pub(crate) fn lookup_session(&mut self, id: WriteId) -> Result<SessionLookup, EngineError> {
+        if let Some(refusal) = self.refuse_if_future(id) {
+            return Ok(SessionLookup::Refused(refusal));
         }
         // The window counts from the greater of the shard's time and the command's own; but without any time nobody can
         // say whether the command's is sane, and a floor never comes down again.
@@ -46,25 +46,27 @@ impl ShardTxn<'_, '_> {
         }
         let stored = self.session(id.into())?;
         let live = stored.as_ref().filter(|row| row.issued_at_ms > self.state.floor_ms);
-        if mutants::is(Bug::DedupAtPropose) {
-            return Ok(Recall::New(stored));
+        if mutants::is_injected(Mutant::DedupAtPropose) {
+            return Ok(SessionLookup::New(stored));
         }
         Ok(match live.map(|row| id.seq.cmp(&row.seq)) {
             Some(std::cmp::Ordering::Equal) => match stored {
-                Some(row) => Recall::Again(row),
-                None => Recall::New(None),
+                Some(row) => SessionLookup::Duplicate(row),
+                None => SessionLookup::New(None),
             },
-            Some(std::cmp::Ordering::Less) => Recall::Refused(Reply::refused(
+            Some(std::cmp::Ordering::Less) => SessionLookup::Refused(Reply::refused(
                 Code::SessionExpired,
                 format!("write {} of lane {}: a newer write of this lane was applied", id.seq, id.lane),
             )),
-            Some(std::cmp::Ordering::Greater) => Recall::New(stored),
-            None if id.issued_at_ms <= self.state.floor_ms => Recall::Refused(self.forgotten(id)),
-            None => Recall::New(stored),
+            Some(std::cmp::Ordering::Greater) => SessionLookup::New(stored),
+            None if id.issued_at_ms <= self.state.floor_ms => {
+                SessionLookup::Refused(self.session_expired_reply(id))
+            }
+            None => SessionLookup::New(stored),
         })
     }
 
-    fn forgotten(&self, id: WriteId) -> Reply {
+    fn session_expired_reply(&self, id: WriteId) -> Reply {
         let message = format!(
             "write {} of lane {} was issued at {} ms, and retries are remembered only from {} ms on: it is not applied; \
              issue it anew if you know that it was not applied before",
@@ -75,7 +77,7 @@ impl ShardTxn<'_, '_> {
 
     // A row from the future would be the last to leave, and raise the floor over honest clients when it does. Without
     // any time yet (no leader trusted its clock) there is nothing to compare with.
-    fn too_new(&self, id: WriteId) -> Option<Reply> {
+    fn refuse_if_future(&self, id: WriteId) -> Option<Reply> {
         let (time, skew) = (self.state.time_ms, self.limits.future_skew_max_ms);
         if time == 0 || id.issued_at_ms <= time.saturating_add(skew) {
             return None;
@@ -98,10 +100,10 @@ impl ShardTxn<'_, '_> {
         before: Option<&SessionRow>,
         row: &SessionRow,
     ) -> Result<(), EngineError> {
-        let lane = Lane::from(id);
+        let lane = SessionId::from(id);
         self.set_session(lane, before, Some(row));
         // Otherwise nobody reads the lane's key, and it need not be made.
-        match self.is_leaving() {
+        match self.is_moving_out() {
             true => self.log_change(RowKind::Session, &lane.key(), SessionRow::TYPICAL_BYTES),
             false => Ok(()),
         }
@@ -109,18 +111,20 @@ impl ShardTxn<'_, '_> {
 
     /// Removes rows at or below the floor, and the oldest if there are too many: a few at a time.
     pub(crate) fn evict_sessions(&mut self) -> Result<(), EngineError> {
-        let over = self.state.sessions > self.limits.session_rows_max;
-        let aged = self.state.sessions > 0 && bucket_end(self.state.oldest_bucket) <= self.state.floor_ms;
-        if !over && !aged {
+        let is_over_limit = self.state.sessions > self.limits.session_rows_max;
+        let has_expired =
+            self.state.sessions > 0 && bucket_end(self.state.oldest_bucket) <= self.state.floor_ms;
+        if !is_over_limit && !has_expired {
             return Ok(());
         }
         // Some more than necessary, but of a small table not all.
-        let spare = (self.limits.session_rows_max / 4).min(EVICT_ROWS as u64 - 1);
-        let excess = if over { self.state.sessions - self.limits.session_rows_max + spare } else { 0 };
-        let oldest = self.oldest_sessions(EVICT_ROWS + 1)?;
+        let headroom = (self.limits.session_rows_max / 4).min(EVICT_BATCH_ROWS as u64 - 1);
+        let excess =
+            if is_over_limit { self.state.sessions - self.limits.session_rows_max + headroom } else { 0 };
+        let oldest = self.oldest_sessions(EVICT_BATCH_ROWS + 1)?;
         for (index, (bucket, lane)) in oldest.iter().enumerate() {
             let forced = (index as u64) < excess;
-            if index == EVICT_ROWS || !(forced || bucket_end(*bucket) <= self.state.floor_ms) {
+            if index == EVICT_BATCH_ROWS || !(forced || bucket_end(*bucket) <= self.state.floor_ms) {
                 self.state.oldest_bucket = *bucket;
                 return Ok(());
             }
@@ -129,7 +133,7 @@ impl ShardTxn<'_, '_> {
         Ok(())
     }
 
-    fn evict(&mut self, lane: Lane) -> Result<(), EngineError> {
+    fn evict(&mut self, lane: SessionId) -> Result<(), EngineError> {
         let Some(row) = self.session(lane)? else {
             return Err(EngineError::corrupt("a session's age row has no session row"));
         };
@@ -138,13 +142,15 @@ impl ShardTxn<'_, '_> {
         self.remove_logged_change(RowKind::Session, &lane.key())
     }
 
-    fn oldest_sessions(&self, max: usize) -> Result<Vec<(u64, Lane)>, EngineError> {
+    fn oldest_sessions(&self, max: usize) -> Result<Vec<(u64, SessionId)>, EngineError> {
         let prefix = self.prefix();
-        let start = prefix.key(Table::SessionAge, &[&self.state.oldest_bucket.to_be_bytes()]);
-        let rows = self.rows.scan(&start, &prefix.table_end(Table::SessionAge));
+        let start = prefix.key(KeySpace::SessionAge, &[&self.state.oldest_bucket.to_be_bytes()]);
+        let rows = self.rows.scan(&start, &prefix.key_space_end(KeySpace::SessionAge));
         rows.take(max)
             .map(|row| match RowKey::decode(&row?.0) {
-                Some(RowKey::SessionAge { bucket, client, lane, .. }) => Ok((bucket, Lane { client, lane })),
+                Some(RowKey::SessionAge { bucket, client, lane, .. }) => {
+                    Ok((bucket, SessionId { client, lane }))
+                }
                 _ => Err(EngineError::corrupt("a session's age row does not decode")),
             })
             .collect()
@@ -152,8 +158,8 @@ impl ShardTxn<'_, '_> {
 }
 
 /// A session row that came with a moving shard.
-pub(crate) fn decode_session(key: &Bytes, value: Option<&Bytes>) -> Option<(Lane, Option<SessionRow>)> {
-    let lane = Lane::of_key(key)?;
+pub(crate) fn decode_session(key: &Bytes, value: Option<&Bytes>) -> Option<(SessionId, Option<SessionRow>)> {
+    let lane = SessionId::from_key(key)?;
     match value {
         None => Some((lane, None)),
         Some(value) => Some((lane, Some(SessionRow::decode(value)?))),

@@ -1,6 +1,6 @@
 //! The state of the group and of each shard, as stored and as mirrored in memory (they are one type).
 
-use flotilla_types::mutants::{self, Bug};
+use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use crate::api::{ShardPhase, TransferCursor};
@@ -17,19 +17,19 @@ pub struct GroupRow {
     pub reported: u64,
     /// How many incarnations of shards have died here; moves the garbage mark.
     #[prost(uint64, tag = "3")]
-    pub deaths: u64,
+    pub gc_epoch: u64,
     /// No freeze with an id up to this one can begin any more.
     #[prost(uint64, tag = "4")]
-    pub thawed: u64,
+    pub max_thawed_id: u64,
     /// How many freezes have ended here, ever.
     #[prost(uint64, tag = "5")]
-    pub thaws: u64,
+    pub thaw_count: u64,
     /// The restore that is open; 0: none.
     #[prost(fixed64, tag = "6")]
-    pub restoring: u64,
+    pub open_restore_id: u64,
     /// The restore that was published here; 0: none.
     #[prost(fixed64, tag = "7")]
-    pub restored: u64,
+    pub published_restore_id: u64,
 }
 
 /// A freeze in force.
@@ -49,7 +49,7 @@ pub struct FreezeRow {
     pub at_ms: u64,
     /// How often it has been renewed.
     #[prost(uint64, tag = "5")]
-    pub beat: u64,
+    pub renewals: u64,
 }
 
 /// One shard of the group. All zero: absent, and never here.
@@ -63,7 +63,7 @@ pub struct ShardState {
     pub phase: Option<Phase>,
     /// The configuration at which the present rows were acquired.
     #[prost(uint64, tag = "4")]
-    pub acquired: u64,
+    pub acquired_config: u64,
     /// The write counter: one step for each mutating operation.
     #[prost(uint64, tag = "5")]
     pub counter: u64,
@@ -90,14 +90,14 @@ pub struct ShardState {
     pub next_expiry_ms: u64,
     /// Whom the shard was given to when it last left; 0: it has not, or it is back.
     #[prost(uint64, tag = "13")]
-    pub handed_to: u64,
+    pub moved_to: u64,
     /// While a dump is restored: what the replicated time becomes when that is published; else 0.
     #[prost(uint64, tag = "14")]
     pub restored_time_ms: u64,
     /// The number of the last change row that a move of these rows left when it was taken back; 0: there was none. The rows
     /// stay until the same key changes in a later move, or until this incarnation dies: at most one for each key.
     #[prost(uint64, tag = "15")]
-    pub changes: u64,
+    pub last_change: u64,
 }
 
 /// Where a shard that is not absent stands.
@@ -149,31 +149,31 @@ pub struct BePulling {
     pub sealed: bool,
     /// The number of the last change row.
     #[prost(uint64, tag = "4")]
-    pub changes: u64,
+    pub last_change: u64,
     /// Change rows up to this number are of an earlier move of these rows, which was taken back.
     #[prost(uint64, tag = "5")]
-    pub first: u64,
+    pub base_change: u64,
 }
 
 impl ShardState {
     /// Where its rows are.
     pub fn prefix(&self, shard: ShardId) -> ShardPrefix {
-        ShardPrefix { shard, acquired: ConfigNum(self.acquired) }
+        ShardPrefix { shard, acquired_config: ConfigNum(self.acquired_config) }
     }
 
     /// Whether it takes reads and writes.
-    pub fn serves(&self) -> bool {
+    pub fn is_serving(&self) -> bool {
         match &self.phase {
             Some(Phase::Serving(_)) => true,
-            Some(Phase::BePulling(moving)) => !moving.sealed || mutants::is(Bug::ServesAfterSeal),
+            Some(Phase::BePulling(moving)) => !moving.sealed || mutants::is_injected(Mutant::ServesAfterSeal),
             Some(Phase::Pulling(_)) | None => false,
         }
     }
 
     /// The configuration of its move, if it moves. A shard that does not has processed all there are.
-    pub fn moving_at(&self) -> Option<ConfigNum> {
+    pub fn move_config(&self) -> Option<ConfigNum> {
         match &self.phase {
-            Some(Phase::Pulling(_)) => Some(ConfigNum(self.acquired)),
+            Some(Phase::Pulling(_)) => Some(ConfigNum(self.acquired_config)),
             Some(Phase::BePulling(moving)) => Some(ConfigNum(moving.config)),
             Some(Phase::Serving(_)) | None => None,
         }
@@ -192,36 +192,37 @@ impl ShardState {
     }
 
     /// Absent or Serving -> BePulling.
-    pub(crate) fn start_leaving(&mut self, config: ConfigNum, to: GroupId) {
-        let (changes, first) = (self.changes, self.changes);
-        let moving = BePulling { config: config.get(), to: to.get(), sealed: false, changes, first };
+    pub(crate) fn start_be_pulling(&mut self, config: ConfigNum, to: GroupId) {
+        let (last_change, base_change) = (self.last_change, self.last_change);
+        let moving =
+            BePulling { config: config.get(), to: to.get(), sealed: false, last_change, base_change };
         self.phase = Some(Phase::BePulling(moving));
     }
 
     /// BePulling -> Serving: the move was taken back before the seal. Its change log is no longer needed.
-    pub(crate) fn stay(&mut self) {
+    pub(crate) fn roll_back_move(&mut self) {
         if let Some(Phase::BePulling(moving)) = &self.phase {
-            self.changes = moving.changes;
+            self.last_change = moving.last_change;
             self.phase = Some(Phase::Serving(Serving {}));
         }
     }
 
     /// Absent -> Pulling, under a new shard prefix without rows.
-    pub(crate) fn start_coming(&mut self, config: ConfigNum, from: GroupId) {
-        self.forget_rows();
-        self.acquired = config.get();
+    pub(crate) fn start_pulling(&mut self, config: ConfigNum, from: GroupId) {
+        self.reset_counts();
+        self.acquired_config = config.get();
         self.phase = Some(Phase::Pulling(Pulling { from: from.get(), ..Pulling::default() }));
     }
 
     /// Absent -> Serving, empty: nobody had it before.
     pub(crate) fn start_empty(&mut self, config: ConfigNum) {
-        self.forget_rows();
-        self.acquired = config.get();
+        self.reset_counts();
+        self.acquired_config = config.get();
         self.phase = Some(Phase::Serving(Serving {}));
     }
 
     /// Serving -> Serving, empty, as if nothing had ever come: nobody has seen what did.
-    pub(crate) fn begin_anew(&mut self, config: ConfigNum) {
+    pub(crate) fn reset(&mut self, config: ConfigNum) {
         self.start_empty(config);
         (self.counter, self.restored_time_ms) = (0, 0);
     }
@@ -232,14 +233,14 @@ impl ShardState {
     }
 
     /// BePulling or Pulling -> Absent. The rows stay behind as garbage. Counter, time and floor stay, as they only grow.
-    pub(crate) fn die(&mut self, to: u64) {
-        self.forget_rows();
+    pub(crate) fn mark_deleted(&mut self, to: u64) {
+        self.reset_counts();
         self.phase = None;
-        self.handed_to = to;
+        self.moved_to = to;
     }
 
-    fn forget_rows(&mut self) {
+    fn reset_counts(&mut self) {
         (self.keys, self.bytes, self.sessions) = (0, 0, 0);
-        (self.oldest_bucket, self.next_expiry_ms, self.changes) = (0, 0, 0);
+        (self.oldest_bucket, self.next_expiry_ms, self.last_change) = (0, 0, 0);
     }
 }

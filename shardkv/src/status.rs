@@ -3,8 +3,8 @@
 use flotilla_types::{ConfigNum, ShardId};
 
 use crate::api::{GroupStatus, MoveStatus, ShardStatus, TransferPhase};
-use crate::kv::ShardKv;
 use crate::state::{Phase, Pulling, ShardState};
+use crate::state_machine::ShardKv;
 
 impl ShardKv {
     pub(crate) fn status(&self) -> GroupStatus {
@@ -13,8 +13,8 @@ impl ShardKv {
             config: self.config().get(),
             settled: self.settled().get(),
             shards: present.map(|(shard, state)| self.shard_status(shard, state)).collect(),
-            debts: self.pending_source_gcs.len() as u64,
-            freezes: self.frozen(),
+            pending_source_gcs: self.pending_source_gcs.len() as u64,
+            freezes: self.active_freezes(),
         }
     }
 
@@ -22,7 +22,7 @@ impl ShardKv {
         ShardStatus {
             shard: shard.get(),
             phase: self.phase(shard).into(),
-            config: self.at(shard).get(),
+            config: self.processed_config(shard).get(),
             keys: state.keys,
             bytes: state.bytes,
             sessions: state.sessions,
@@ -33,9 +33,9 @@ impl ShardKv {
 
     // It has arrived, and its old owner has yet to delete it.
     fn deletion_status(&self, shard: ShardId, state: &ShardState) -> Option<MoveStatus> {
-        let from = self.pending_source_gcs.get(&(ConfigNum(state.acquired), shard))?;
+        let from = self.pending_source_gcs.get(&(ConfigNum(state.acquired_config), shard))?;
         let step = "deleting".to_owned();
-        Some(MoveStatus { peer: from.get(), config: state.acquired, step, ..MoveStatus::default() })
+        Some(MoveStatus { peer: from.get(), config: state.acquired_config, step, ..MoveStatus::default() })
     }
 }
 
@@ -43,7 +43,7 @@ fn move_status(state: &ShardState) -> Option<MoveStatus> {
     match &state.phase {
         Some(Phase::Pulling(moving)) => Some(MoveStatus {
             peer: moving.from,
-            config: state.acquired,
+            config: state.acquired_config,
             bytes_done: moving.bytes_done,
             bytes_remaining: moving.bytes_remaining,
             step: step(moving).to_owned(),

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use flotilla_types::EngineError;
 
 use crate::api::{Code, Reply, RowKind};
-use crate::rows::Input;
+use crate::rows::Decoder;
 
 /// The first byte of every value of this file. Another one is a newer format.
 const FORMAT: u8 = 1;
 /// A value's length that means "no value".
-const NONE: u32 = u32::MAX;
+const NO_VALUE_LEN: u32 = u32::MAX;
 
 /// A key's value: `format(1) version(8) expires_at(8) value`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -38,7 +38,7 @@ impl DataRow {
 
     /// Reads stored bytes; the value shares their memory. None: not of this layout.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut input = Input { bytes, at: 0 };
+        let mut input = Decoder { bytes, offset: 0 };
         if input.byte()? != FORMAT {
             return None;
         }
@@ -46,8 +46,8 @@ impl DataRow {
     }
 
     /// When the row expires and how long its value is. None: not of this layout.
-    pub(crate) fn decode_head(bytes: &Bytes) -> Option<(u64, u64)> {
-        let mut input = Input { bytes, at: 0 };
+    pub(crate) fn decode_header(bytes: &Bytes) -> Option<(u64, u64)> {
+        let mut input = Decoder { bytes, offset: 0 };
         if input.byte()? != FORMAT {
             return None;
         }
@@ -70,14 +70,14 @@ pub struct SessionRow {
     /// The greatest `issued_at` of the lane's writes.
     pub issued_at_ms: u64,
     /// What the last write answered.
-    pub outcome: Outcome,
+    pub result: OpResult,
     /// What each operation of a batch answered.
-    pub batch: Vec<Outcome>,
+    pub batch: Vec<OpResult>,
 }
 
 /// What one operation answered.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Outcome {
+pub struct OpResult {
     /// `Ok`, `NoKey` or `CompareFailed`.
     pub code: Code,
     /// The version it named.
@@ -86,12 +86,12 @@ pub struct Outcome {
     pub value: Option<Bytes>,
 }
 
-impl Outcome {
-    fn of(reply: &Reply) -> Self {
+impl OpResult {
+    fn from_reply(reply: &Reply) -> Self {
         Self { code: reply.code(), version: reply.version, value: reply.value.clone() }
     }
 
-    fn reply(self) -> Reply {
+    fn into_reply(self) -> Reply {
         Reply { code: self.code.into(), version: self.version, value: self.value, ..Reply::default() }
     }
 }
@@ -101,15 +101,15 @@ impl SessionRow {
     pub const TYPICAL_BYTES: usize = 12 + 28;
 
     /// Remembers a reply.
-    pub fn of(seq: u64, issued_at_ms: u64, reply: &Reply) -> Self {
-        let batch = reply.batch.iter().map(Outcome::of).collect();
-        Self { seq, issued_at_ms, outcome: Outcome::of(reply), batch }
+    pub fn from_reply(seq: u64, issued_at_ms: u64, reply: &Reply) -> Self {
+        let batch = reply.batch.iter().map(OpResult::from_reply).collect();
+        Self { seq, issued_at_ms, result: OpResult::from_reply(reply), batch }
     }
 
     /// The reply that was remembered.
-    pub fn reply(self) -> Reply {
-        let batch = self.batch.into_iter().map(Outcome::reply).collect();
-        Reply { batch, ..self.outcome.reply() }
+    pub fn into_reply(self) -> Reply {
+        let batch = self.batch.into_iter().map(OpResult::into_reply).collect();
+        Reply { batch, ..self.result.into_reply() }
     }
 
     /// The stored bytes.
@@ -118,15 +118,16 @@ impl SessionRow {
         out.push(FORMAT);
         out.extend_from_slice(&self.seq.to_be_bytes());
         out.extend_from_slice(&self.issued_at_ms.to_be_bytes());
-        out.push(code_byte(self.outcome.code));
-        out.extend_from_slice(&self.outcome.version.to_be_bytes());
+        out.push(code_byte(self.result.code));
+        out.extend_from_slice(&self.result.version.to_be_bytes());
         let len = u16::try_from(self.batch.len()).expect("a batch has at most 1024 operations");
         out.extend_from_slice(&len.to_be_bytes());
-        for outcome in &self.batch {
-            out.push(code_byte(outcome.code));
-            out.extend_from_slice(&outcome.version.to_be_bytes());
-            let value = outcome.value.as_deref();
-            let len = value.map_or(NONE, |v| u32::try_from(v.len()).expect("a value has at most 8 MiB"));
+        for result in &self.batch {
+            out.push(code_byte(result.code));
+            out.extend_from_slice(&result.version.to_be_bytes());
+            let value = result.value.as_deref();
+            let len =
+                value.map_or(NO_VALUE_LEN, |v| u32::try_from(v.len()).expect("a value has at most 8 MiB"));
             out.extend_from_slice(&len.to_be_bytes());
             out.extend_from_slice(value.unwrap_or_default());
         }
@@ -135,21 +136,21 @@ impl SessionRow {
 
     /// Reads stored bytes. None: not of this layout.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut input = Input { bytes, at: 0 };
+        let mut input = Decoder { bytes, offset: 0 };
         if input.byte()? != FORMAT {
             return None;
         }
         let (seq, issued_at_ms) = (input.u64()?, input.u64()?);
-        let outcome = Outcome { code: code_of(input.byte()?)?, version: input.u64()?, value: None };
+        let result = OpResult { code: code_from_byte(input.byte()?)?, version: input.u64()?, value: None };
         let len = input.u16()?;
-        let batch = (0..len).map(|_| Self::decode_outcome(&mut input)).collect::<Option<Vec<_>>>()?;
-        input.is_done().then_some(Self { seq, issued_at_ms, outcome, batch })
+        let batch = (0..len).map(|_| Self::decode_op_result(&mut input)).collect::<Option<Vec<_>>>()?;
+        input.is_exhausted().then_some(Self { seq, issued_at_ms, result, batch })
     }
 
-    fn decode_outcome(input: &mut Input<'_>) -> Option<Outcome> {
-        let (code, version, len) = (code_of(input.byte()?)?, input.u64()?, input.u32()?);
-        let value = if len == NONE { None } else { Some(input.slice(len as usize)?) };
-        Some(Outcome { code, version, value })
+    fn decode_op_result(input: &mut Decoder<'_>) -> Option<OpResult> {
+        let (code, version, len) = (code_from_byte(input.byte()?)?, input.u64()?, input.u32()?);
+        let value = if len == NO_VALUE_LEN { None } else { Some(input.slice(len as usize)?) };
+        Some(OpResult { code, version, value })
     }
 }
 
@@ -176,7 +177,7 @@ impl ChangeRow {
 
     /// Reads stored bytes. None: not of this layout.
     pub fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut input = Input { bytes, at: 0 };
+        let mut input = Decoder { bytes, offset: 0 };
         if input.byte()? != FORMAT {
             return None;
         }
@@ -191,8 +192,8 @@ pub(crate) fn decode_u64(bytes: &Bytes) -> Option<u64> {
 }
 
 /// Turns "not of this layout" into what it means for a stored row: the storage is corrupt.
-pub(crate) fn sound<T>(decoded: Option<T>, what: &str) -> Result<T, EngineError> {
-    decoded.ok_or_else(|| EngineError::corrupt(format!("a stored {what} row does not decode")))
+pub(crate) fn or_corrupt<T>(decoded: Option<T>, reason: &str) -> Result<T, EngineError> {
+    decoded.ok_or_else(|| EngineError::corrupt(format!("a stored {reason} row does not decode")))
 }
 
 /// The codes that a session can record. A session row stores the index into this list, not the protocol's
@@ -204,6 +205,6 @@ fn code_byte(code: Code) -> u8 {
     index.expect("a session records outcomes, never refusals") as u8
 }
 
-fn code_of(byte: u8) -> Option<Code> {
+fn code_from_byte(byte: u8) -> Option<Code> {
     STORED_CODES.get(usize::from(byte)).copied()
 }

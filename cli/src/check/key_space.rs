@@ -8,68 +8,69 @@ use std::time::Duration;
 use anyhow::Result;
 use flotilla_proto::kv_v1::{ReplicaStatus, ShardPhase};
 
-use crate::Common;
+use crate::GlobalArgs;
 use crate::probe;
 use crate::status::phase_name;
 
 /// How often it is asked.
-const ATTEMPTS: u32 = 20;
+const ATTEMPTS_MAX: u32 = 20;
 /// The wait between two times.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What is wrong, in words; nothing: it holds.
-pub async fn problems(common: &Common) -> Result<Vec<String>> {
-    let mut found = Vec::new();
-    for attempt in 1..=ATTEMPTS {
-        found = judge(&probe::view(&common.endpoints.0, common.timeout).await?);
-        if found.is_empty() || attempt == ATTEMPTS {
+pub async fn find_problems(common: &GlobalArgs) -> Result<Vec<String>> {
+    let mut problems = Vec::new();
+    for attempt in 1..=ATTEMPTS_MAX {
+        problems = problems_in(&probe::cluster_view(&common.endpoints.0, common.timeout).await?);
+        if problems.is_empty() || attempt == ATTEMPTS_MAX {
             break;
         }
         tokio::time::sleep(ATTEMPT_INTERVAL).await;
     }
-    Ok(found)
+    Ok(problems)
 }
 
-fn judge(view: &probe::View) -> Vec<String> {
+fn problems_in(view: &probe::ClusterView) -> Vec<String> {
     let Some(config) = &view.config else {
         return vec![
             "no replica of the controller answers, so the owners of shards are not known".to_owned(),
         ];
     };
-    let mut found = Vec::new();
+    let mut problems = Vec::new();
     let mut served: BTreeMap<u32, BTreeSet<u64>> = BTreeMap::new();
     for (gid, leader) in leaders(view) {
         let Some(group) = &leader.group else {
-            found.push(format!("the leader of group {gid} did not report its shards"));
+            problems.push(format!("the leader of group {gid} did not report its shards"));
             continue;
         };
-        if group.debts > 0 {
-            found.push(format!("group {gid} still owes {} deletions", group.debts));
+        if group.pending_source_gcs > 0 {
+            problems.push(format!("group {gid} still owes {} deletions", group.pending_source_gcs));
         }
         for shard in &group.shards {
             if shard.phase() == ShardPhase::Serving {
                 served.entry(shard.shard).or_default().insert(gid);
             } else {
                 let phase = phase_name(shard.phase()).to_lowercase();
-                found.push(format!("group {gid} still has shard {} as {phase}", shard.shard));
+                problems.push(format!("group {gid} still has shard {} as {phase}", shard.shard));
             }
         }
     }
     for (shard, owner) in (0..).zip(&config.shards) {
-        let by: Vec<u64> = served.remove(&shard).into_iter().flatten().collect();
-        match (by.as_slice(), owner) {
+        let serving_gids: Vec<u64> = served.remove(&shard).into_iter().flatten().collect();
+        match (serving_gids.as_slice(), owner) {
             ([], 0) => {}
-            ([one], _) if one == owner => {}
-            ([], _) => found.push(format!("nobody serves shard {shard}, which belongs to group {owner}")),
-            _ => found.push(format!("groups {by:?} serve shard {shard}, which belongs to group {owner}")),
+            ([gid], _) if gid == owner => {}
+            ([], _) => problems.push(format!("nobody serves shard {shard}, which belongs to group {owner}")),
+            _ => problems
+                .push(format!("groups {serving_gids:?} serve shard {shard}, which belongs to group {owner}")),
         }
     }
-    found.extend(served.keys().map(|shard| format!("shard {shard} is served and does not exist")));
-    found
+    problems.extend(served.keys().map(|shard| format!("shard {shard} is served and does not exist")));
+    problems
 }
 
 /// The leader of each shard group. If several replicas claim to lead, the latest incarnation and term wins.
-fn leaders(view: &probe::View) -> BTreeMap<u64, &ReplicaStatus> {
+fn leaders(view: &probe::ClusterView) -> BTreeMap<u64, &ReplicaStatus> {
     let replicas = view.nodes.iter().flat_map(|node| &node.status).flat_map(|status| &status.replicas);
     let mut claims: Vec<_> =
         replicas.filter(|replica| replica.gid != 0 && replica.role == "leader").collect();
@@ -83,13 +84,13 @@ mod tests {
     use flotilla_proto::ctrl_v1::ShardConfig;
     use flotilla_proto::kv_v1::{GetStatusResponse, GroupStatus, ShardStatus};
 
-    fn view(owners: Vec<u64>, shards: Vec<ShardStatus>) -> probe::View {
+    fn view(owners: Vec<u64>, shards: Vec<ShardStatus>) -> probe::ClusterView {
         let group = Some(GroupStatus { shards, ..GroupStatus::default() });
         let leader = ReplicaStatus { gid: 1, role: "leader".into(), group, ..ReplicaStatus::default() };
         let status = GetStatusResponse { node: 1, replicas: vec![leader], ..GetStatusResponse::default() };
-        let seen = probe::Seen { node: 1, address: "a:1".into(), status: Ok(status) };
+        let probed = probe::ProbedNode { node: 1, address: "a:1".into(), status: Ok(status) };
         let config = Some(ShardConfig { num: 3, shards: owners });
-        probe::View { config, nodes: vec![seen], ..probe::View::default() }
+        probe::ClusterView { config, nodes: vec![probed], ..probe::ClusterView::default() }
     }
 
     fn serving(shard: u32) -> ShardStatus {
@@ -97,41 +98,51 @@ mod tests {
     }
 
     #[test]
-    fn missing_and_left_over_shards_are_named() {
-        assert_eq!(judge(&view(vec![1, 1, 0], vec![serving(0), serving(1)])), Vec::<String>::new());
+    fn reports_missing_and_leftover_shards() {
+        assert_eq!(problems_in(&view(vec![1, 1, 0], vec![serving(0), serving(1)])), Vec::<String>::new());
         assert_eq!(
-            judge(&view(vec![1, 1], vec![serving(0)])),
+            problems_in(&view(vec![1, 1], vec![serving(0)])),
             ["nobody serves shard 1, which belongs to group 1"]
         );
         let sealed = ShardStatus { phase: ShardPhase::Sealed.into(), ..serving(1) };
         assert_eq!(
-            judge(&view(vec![1, 0], vec![serving(0), sealed])),
+            problems_in(&view(vec![1, 0], vec![serving(0), sealed])),
             ["group 1 still has shard 1 as sealed"]
         );
-        let unknown = probe::View { config: None, ..view(vec![], vec![]) };
-        assert!(judge(&unknown)[0].contains("no replica of the controller"));
+        let unknown = probe::ClusterView { config: None, ..view(vec![], vec![]) };
+        assert!(problems_in(&unknown)[0].contains("no replica of the controller"));
     }
 
     /// Group 1 serves shard 0 in term 0; `other` also claims to be a leader.
-    fn with_leader(other: ReplicaStatus) -> Vec<String> {
+    fn problems_with_extra_leader(other: ReplicaStatus) -> Vec<String> {
         let mut view = view(vec![1], vec![serving(0)]);
         let other = ReplicaStatus { role: "leader".into(), ..other };
         view.nodes[0].status.as_mut().unwrap().replicas.insert(0, other);
-        judge(&view)
+        problems_in(&view)
     }
 
     #[test]
-    fn the_latest_leader_of_every_group_is_checked() {
+    fn checks_latest_leader_of_every_group() {
         let leader = |gid, group| ReplicaStatus { gid, term: 2, group, ..ReplicaStatus::default() };
-        let group = |shard, debts| {
-            Some(GroupStatus { shards: vec![serving(shard)], debts, ..GroupStatus::default() })
+        let group = |shard, pending_gcs| {
+            Some(GroupStatus {
+                shards: vec![serving(shard)],
+                pending_source_gcs: pending_gcs,
+                ..GroupStatus::default()
+            })
         };
-        assert_eq!(with_leader(leader(1, group(0, 2))), ["group 1 still owes 2 deletions"]);
+        assert_eq!(problems_with_extra_leader(leader(1, group(0, 2))), ["group 1 still owes 2 deletions"]);
         assert_eq!(
-            with_leader(leader(2, group(0, 0))),
+            problems_with_extra_leader(leader(2, group(0, 0))),
             ["groups [1, 2] serve shard 0, which belongs to group 1"]
         );
-        assert_eq!(with_leader(leader(2, group(1, 0))), ["shard 1 is served and does not exist"]);
-        assert_eq!(with_leader(leader(2, None)), ["the leader of group 2 did not report its shards"]);
+        assert_eq!(
+            problems_with_extra_leader(leader(2, group(1, 0))),
+            ["shard 1 is served and does not exist"]
+        );
+        assert_eq!(
+            problems_with_extra_leader(leader(2, None)),
+            ["the leader of group 2 did not report its shards"]
+        );
     }
 }

@@ -9,15 +9,15 @@ pub mod spec;
 
 use anyhow::Result;
 use clap::Subcommand;
-use flotilla_client::{Client, Configs};
+use flotilla_client::{Client, ConfigQueryResult};
 use flotilla_proto::ctrl_v1::NewGroup;
 use flotilla_types::{GroupId, NodeId, ShardId};
 use serde_json::json;
 
-use crate::Common;
+use crate::GlobalArgs;
 use crate::{connect, exit, output};
 
-pub use settle::Wait;
+pub use settle::WaitArgs;
 
 /// What `ctl` takes.
 #[derive(clap::Args, Debug)]
@@ -45,7 +45,7 @@ shards have arrived."
         #[arg(required = true, value_name = "GID=NODE,NODE,...", value_parser = spec::parse)]
         groups: Vec<NewGroup>,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Let groups go: their shards move to the others
     Leave {
@@ -53,7 +53,7 @@ shards have arrived."
         #[arg(required = true, value_name = "GID")]
         gids: Vec<GroupId>,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Give one shard to one group, until a join, a leave or a rebalance (by hand or automatic) moves it
     Move {
@@ -62,7 +62,7 @@ shards have arrived."
         /// Its new owner
         gid: GroupId,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Take the move of a shard back: its old owner serves on
     #[command(
@@ -73,7 +73,7 @@ that has arrived stays where it is: give it back with `ctl move`."
         /// The shard
         shard: ShardId,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Move shards so that groups are about equally loaded, by bytes and by operations
     #[command(
@@ -98,7 +98,7 @@ out whoever fails meanwhile. To take it back while it is under way, remove the r
         /// The node
         node: NodeId,
         #[command(flatten)]
-        wait: replicas::Wait,
+        wait: replicas::WaitArgs,
     },
     /// Take a group's replica on a node away
     #[command(after_help = "With --to NODE the replica moves there, in one change of the members.")]
@@ -111,7 +111,7 @@ out whoever fails meanwhile. To take it back while it is under way, remove the r
         #[arg(long, value_name = "NODE")]
         to: Option<NodeId>,
         #[command(flatten)]
-        wait: replicas::Wait,
+        wait: replicas::WaitArgs,
     },
     /// Let the replica of a group on this node lead it; returns when it does
     #[command(
@@ -131,7 +131,7 @@ out whoever fails meanwhile. To take it back while it is under way, remove the r
         /// The node
         node: NodeId,
         #[command(flatten)]
-        wait: replicas::Wait,
+        wait: replicas::WaitArgs,
     },
     /// Let a drained node host replicas again
     Undrain {
@@ -145,26 +145,26 @@ out whoever fails meanwhile. To take it back while it is under way, remove the r
 }
 
 /// `flotilla ctl`.
-pub async fn run(common: &Common, command: CtlCommand) -> Result<()> {
-    let client = connect::once(common).await?;
+pub async fn run(common: &GlobalArgs, command: CtlCommand) -> Result<()> {
+    let client = connect::for_one_operation(common).await?;
     match command {
         CtlCommand::Query { num } => query(common, &client, num).await,
         CtlCommand::Join { groups, wait } => {
-            let done = client.admin().join(groups).await?;
-            settle::finish(common, done.config, &[], &wait).await
+            let committed = client.admin().join(groups).await?;
+            settle::report_committed(common, committed.config, &[], &wait).await
         }
         CtlCommand::Leave { gids, wait } => {
-            let done = client.admin().leave(gids.clone()).await?;
+            let committed = client.admin().leave(gids.clone()).await?;
             let gids: Vec<u64> = gids.into_iter().map(GroupId::get).collect();
-            settle::finish(common, done.config, &gids, &wait).await
+            settle::report_committed(common, committed.config, &gids, &wait).await
         }
         CtlCommand::Move { shard, gid, wait } => {
-            let done = client.admin().move_shard(shard, gid).await?;
-            settle::finish(common, done.config, &[], &wait).await
+            let committed = client.admin().move_shard(shard, gid).await?;
+            settle::report_committed(common, committed.config, &[], &wait).await
         }
         CtlCommand::CancelMove { shard, wait } => {
-            let done = client.admin().cancel_move(shard).await?;
-            settle::finish(common, done.config, &[], &wait).await
+            let committed = client.admin().cancel_move(shard).await?;
+            settle::report_committed(common, committed.config, &[], &wait).await
         }
         CtlCommand::Rebalance(args) => rebalance::run(common, &client, args).await,
         CtlCommand::Settings { changes } => settings::run(common, &client, changes).await,
@@ -183,35 +183,37 @@ pub async fn run(common: &Common, command: CtlCommand) -> Result<()> {
     }
 }
 
-async fn query(common: &Common, client: &Client, num: Option<u64>) -> Result<()> {
-    let Configs { config, latest, oldest } = client.admin().query(num).await?;
+async fn query(common: &GlobalArgs, client: &Client, num: Option<u64>) -> Result<()> {
+    let ConfigQueryResult { config, latest, oldest } = client.admin().query(num).await?;
     let config = config.ok_or_else(|| {
-        let asked = num.map_or_else(|| "the configuration".to_owned(), |num| format!("config {num}"));
-        exit::no(format!("{asked} is not kept: kept are {oldest} to {latest}"))
+        let description = num.map_or_else(|| "the configuration".to_owned(), |num| format!("config {num}"));
+        exit::failure(format!("{description} is not kept: kept are {oldest} to {latest}"))
     })?;
-    let directory = client.admin().directory().await?;
+    let registry = client.admin().registry().await?;
     if common.json {
-        output::json(&show::config(&config, &directory))
+        output::json(&show::config_json(&config, &registry))
     } else {
-        output::raw(&[show::config_text(&config, &directory).as_bytes()])
+        output::raw(&[show::config_text(&config, &registry).as_bytes()])
     }
 }
 
-async fn nodes(common: &Common, client: &Client) -> Result<()> {
-    let directory = client.admin().directory().await?;
-    let care = client.admin().care().await?;
+async fn nodes(common: &GlobalArgs, client: &Client) -> Result<()> {
+    let registry = client.admin().registry().await?;
+    let scheduler = client.admin().scheduler_status().await?;
     if common.json {
-        output::json(&json!({ "nodes": show::nodes(&directory, &care), "obstacles": care.obstacles }))
+        output::json(
+            &json!({ "nodes": show::nodes_json(&registry, &scheduler), "obstacles": scheduler.blockers }),
+        )
     } else {
-        output::raw(&[show::nodes_text(&directory, &care).as_bytes()])
+        output::raw(&[show::nodes_text(&registry, &scheduler).as_bytes()])
     }
 }
 
-async fn groups(common: &Common, client: &Client) -> Result<()> {
-    let directory = client.admin().directory().await?;
+async fn groups(common: &GlobalArgs, client: &Client) -> Result<()> {
+    let registry = client.admin().registry().await?;
     if common.json {
-        output::json(&json!({ "groups": show::groups(&directory) }))
+        output::json(&json!({ "groups": show::groups_json(&registry) }))
     } else {
-        output::raw(&[show::groups_text(&directory).as_bytes()])
+        output::raw(&[show::groups_text(&registry).as_bytes()])
     }
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use flotilla_client::Client;
-use flotilla_proto::ctrl_v1::{GroupLoad, Move, PlanRebalanceResponse, PlannedMove, Spread};
+use flotilla_proto::ctrl_v1::{GroupLoad, LoadSpread, Move, PlanRebalanceResponse, PlannedMove};
 use serde_json::{Value, json};
 
 use super::settle;
-use crate::Common;
-use crate::table::{self, size, table};
+use crate::GlobalArgs;
+use crate::table::{self, format_bytes, table};
 use crate::{duration, exit, output};
 
 /// What `ctl rebalance` takes.
@@ -23,34 +23,34 @@ pub struct RebalanceArgs {
     tolerance: Option<u64>,
     /// Move so many shards at a time
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1024))]
-    at_a_time: u64,
+    batch_size: u64,
     /// Give up waiting for a step after this (exit code 3); the step itself goes on
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait_timeout: Option<Duration>,
 }
 
 /// `ctl rebalance`.
-pub async fn run(common: &Common, client: &Client, args: RebalanceArgs) -> Result<()> {
+pub async fn run(common: &GlobalArgs, client: &Client, args: RebalanceArgs) -> Result<()> {
     let plan = client.admin().plan_rebalance(args.tolerance.unwrap_or(0)).await?;
     if !plan.refusal.is_empty() {
-        return Err(exit::no(format!("no plan: {}", plan.refusal)));
+        return Err(exit::failure(format!("no plan: {}", plan.refusal)));
     }
     if args.dry_run || plan.moves.is_empty() {
-        return show(common, &plan, 0);
+        return print_plan(common, &plan, 0);
     }
     if !common.json {
-        output::raw(&[text(&plan)?.as_bytes()])?;
+        output::raw(&[format_plan(&plan)?.as_bytes()])?;
     }
     let (mut base, mut moved) = (plan.config, 0);
-    for step in plan.moves.chunks(usize::try_from(args.at_a_time)?) {
-        let moves = step.iter().map(|one| Move { shard: one.shard, gid: one.to }).collect();
-        let done = client.admin().move_many(base, moves).await.map_err(|error| {
-            let (left, all) = (plan.moves.len() - moved, plan.moves.len());
-            exit::no(format!("stopped with {left} of {all} moves left: {error}"))
+    for batch in plan.moves.chunks(usize::try_from(args.batch_size)?) {
+        let moves = batch.iter().map(|planned| Move { shard: planned.shard, gid: planned.to }).collect();
+        let committed = client.admin().move_many(base, moves).await.map_err(|error| {
+            let (remaining, total) = (plan.moves.len() - moved, plan.moves.len());
+            exit::failure(format!("stopped with {remaining} of {total} moves left: {error}"))
         })?;
-        base = done.config;
-        settle::until_settled(common, base, &[], args.wait_timeout).await?;
-        moved += step.len();
+        base = committed.config;
+        settle::wait_until_settled(common, base, &[], args.wait_timeout).await?;
+        moved += batch.len();
         if !common.json {
             output::line(format_args!(
                 "{moved} of {} shards moved, config {base} is settled",
@@ -58,31 +58,34 @@ pub async fn run(common: &Common, client: &Client, args: RebalanceArgs) -> Resul
             ))?;
         }
     }
-    if common.json { show(common, &plan, moved) } else { Ok(()) }
+    if common.json { print_plan(common, &plan, moved) } else { Ok(()) }
 }
 
-fn show(common: &Common, plan: &PlanRebalanceResponse, moved: usize) -> Result<()> {
-    if common.json { output::json(&as_json(plan, moved)?) } else { output::raw(&[text(plan)?.as_bytes()]) }
+fn print_plan(common: &GlobalArgs, plan: &PlanRebalanceResponse, moved: usize) -> Result<()> {
+    if common.json {
+        output::json(&plan_json(plan, moved)?)
+    } else {
+        output::raw(&[format_plan(plan)?.as_bytes()])
+    }
 }
 
 /// The spread of the groups' weights before and after the plan.
-fn spreads(plan: &PlanRebalanceResponse) -> Result<(Spread, Spread)> {
+fn spreads(plan: &PlanRebalanceResponse) -> Result<(LoadSpread, LoadSpread)> {
     plan.before.zip(plan.after).context("the controller's plan lacks the weights of the groups")
 }
 
-fn as_json(plan: &PlanRebalanceResponse, moved: usize) -> Result<Value> {
+fn plan_json(plan: &PlanRebalanceResponse, moved: usize) -> Result<Value> {
     let (before, after) = spreads(plan)?;
-    let spread = |spread: Spread| json!({ "heaviest": spread.heaviest as f64 / 1000.0, "lightest": spread.lightest as f64 / 1000.0 });
-    let one =
-        |one: &PlannedMove| json!({ "shard": one.shard, "from": one.from, "to": one.to, "bytes": one.bytes });
+    let spread = |spread: LoadSpread| json!({ "heaviest": spread.heaviest as f64 / 1000.0, "lightest": spread.lightest as f64 / 1000.0 });
+    let move_json = |planned: &PlannedMove| json!({ "shard": planned.shard, "from": planned.from, "to": planned.to, "bytes": planned.bytes });
     let group = |group: &GroupLoad| {
         let ops = group.milli_ops as f64 / 1000.0;
         json!({ "gid": group.gid, "shards": group.shards, "bytes": group.bytes, "ops_per_s": ops })
     };
     Ok(json!({
         "config": plan.config,
-        "moves": plan.moves.iter().map(one).collect::<Vec<_>>(),
-        "bytes": bytes(plan),
+        "moves": plan.moves.iter().map(move_json).collect::<Vec<_>>(),
+        "bytes": total_bytes(plan),
         "moved": moved,
         "before": spread(before),
         "after": spread(after),
@@ -90,19 +93,19 @@ fn as_json(plan: &PlanRebalanceResponse, moved: usize) -> Result<Value> {
     }))
 }
 
-fn bytes(plan: &PlanRebalanceResponse) -> u64 {
-    plan.moves.iter().map(|one| one.bytes).sum()
+fn total_bytes(plan: &PlanRebalanceResponse) -> u64 {
+    plan.moves.iter().map(|planned| planned.bytes).sum()
 }
 
-fn text(plan: &PlanRebalanceResponse) -> Result<String> {
+fn format_plan(plan: &PlanRebalanceResponse) -> Result<String> {
     let mut groups = table([">group", ">shards", ">bytes", ">operations/s"]);
     for group in &plan.groups {
         let ops = format!("{:.1}", group.milli_ops as f64 / 1000.0);
-        groups.add_row([group.gid.to_string(), group.shards.to_string(), size(group.bytes), ops]);
+        groups.add_row([group.gid.to_string(), group.shards.to_string(), format_bytes(group.bytes), ops]);
     }
     let (before, after) = spreads(plan)?;
     let percent = |thousandths: u64| format!("{} %", thousandths / 10);
-    let mut text = table::text(&groups);
+    let mut text = table::render(&groups);
     text += &format!(
         "\nweights, of the average: heaviest group {}, lightest {}\n",
         percent(before.heaviest),
@@ -112,10 +115,20 @@ fn text(plan: &PlanRebalanceResponse) -> Result<String> {
         return Ok(text + "nothing to move\n");
     }
     let mut moves = table([">shard", ">from", ">to", ">bytes"]);
-    for one in &plan.moves {
-        moves.add_row([one.shard.to_string(), one.from.to_string(), one.to.to_string(), size(one.bytes)]);
+    for planned in &plan.moves {
+        moves.add_row([
+            planned.shard.to_string(),
+            planned.from.to_string(),
+            planned.to.to_string(),
+            format_bytes(planned.bytes),
+        ]);
     }
-    text += &format!("\n{}\n{} shards, {} to move", table::text(&moves), plan.moves.len(), size(bytes(plan)));
+    text += &format!(
+        "\n{}\n{} shards, {} to move",
+        table::render(&moves),
+        plan.moves.len(),
+        format_bytes(total_bytes(plan))
+    );
     Ok(text + &format!("; then heaviest {}, lightest {}\n", percent(after.heaviest), percent(after.lightest)))
 }
 
@@ -124,23 +137,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_says_what_moves_and_what_for() {
+    fn plan_output_shows_moves_and_resulting_balance() {
         let plan = PlanRebalanceResponse {
             config: 7,
             moves: vec![PlannedMove { shard: 3, from: 1, to: 2, bytes: 2048 }],
-            before: Some(Spread { heaviest: 1500, lightest: 500 }),
-            after: Some(Spread { heaviest: 1040, lightest: 960 }),
+            before: Some(LoadSpread { heaviest: 1500, lightest: 500 }),
+            after: Some(LoadSpread { heaviest: 1040, lightest: 960 }),
             groups: vec![GroupLoad { gid: 1, shards: 9, bytes: 10, milli_ops: 1500 }],
             ..PlanRebalanceResponse::default()
         };
-        assert!(text(&PlanRebalanceResponse { after: None, ..plan.clone() }).is_err());
-        let text = text(&plan).unwrap();
-        for words in
+        assert!(format_plan(&PlanRebalanceResponse { after: None, ..plan.clone() }).is_err());
+        let text = format_plan(&plan).unwrap();
+        for expected in
             ["heaviest group 150 %", "1 shards, 2.0 KiB to move", "then heaviest 104 %, lightest 96 %"]
         {
-            assert!(text.contains(words), "{words:?} is not in\n{text}");
+            assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
-        assert_eq!(as_json(&plan, 0).unwrap()["groups"][0]["ops_per_s"], 1.5);
-        assert_eq!(as_json(&plan, 0).unwrap()["bytes"], 2048);
+        assert_eq!(plan_json(&plan, 0).unwrap()["groups"][0]["ops_per_s"], 1.5);
+        assert_eq!(plan_json(&plan, 0).unwrap()["bytes"], 2048);
     }
 }

@@ -5,7 +5,7 @@ use flotilla_client::Client;
 use flotilla_proto::ctrl_v1::settings::SETTINGS;
 use serde_json::{Value, json};
 
-use crate::Common;
+use crate::GlobalArgs;
 use crate::output;
 use crate::table::{self, table};
 
@@ -21,21 +21,21 @@ pub fn parse(text: &str) -> Result<(String, String), String> {
 }
 
 /// Changes what is to be changed, one after the other, then shows all.
-pub async fn run(common: &Common, client: &Client, changes: Vec<(String, String)>) -> Result<()> {
+pub async fn run(common: &GlobalArgs, client: &Client, changes: Vec<(String, String)>) -> Result<()> {
     for (name, value) in &changes {
         client.admin().configure(name, value).await?;
     }
-    let settings = client.admin().directory().await?.settings.unwrap_or_default();
+    let settings = client.admin().registry().await?.settings.unwrap_or_default();
     if common.json {
-        let all = SETTINGS.iter().map(|one| (one.name.to_owned(), json!(one.of(&settings))));
+        let all = SETTINGS.iter().map(|setting| (setting.name.to_owned(), json!(setting.value(&settings))));
         return output::json(&json!({ "settings": all.collect::<serde_json::Map<String, Value>>() }));
     }
     let mut rows = table(["setting", ">value", "what it is"]);
-    for one in SETTINGS {
-        let value = one.of(&settings).map_or_else(|| "default".to_owned(), |value| value.to_string());
-        rows.add_row([one.name.to_owned(), value, one.about.to_owned()]);
+    for setting in SETTINGS {
+        let value = setting.value(&settings).map_or_else(|| "default".to_owned(), |value| value.to_string());
+        rows.add_row([setting.name.to_owned(), value, setting.description.to_owned()]);
     }
-    output::raw(&[table::text(&rows).as_bytes()])
+    output::raw(&[table::render(&rows).as_bytes()])
 }
 
 #[cfg(test)]
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_has_a_name_and_a_value() {
+    fn change_requires_name_and_value() {
         assert_eq!(parse("moves-max=2").unwrap(), ("moves-max".to_owned(), "2".to_owned()));
         for text in ["", "moves-max", "=2", "moves-max="] {
             assert!(parse(text).is_err(), "{text}");

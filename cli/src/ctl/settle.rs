@@ -7,17 +7,17 @@ use anyhow::Result;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
 use serde_json::json;
 
-use crate::Common;
+use crate::GlobalArgs;
 use crate::progress::Progress;
-use crate::status::{Moving, judge, moving};
+use crate::status::{ActiveMove, active_moves, assess};
 use crate::{duration, exit, output, probe};
 
 /// How often to look.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether to wait.
 #[derive(clap::Args, Clone, Debug)]
-pub struct Wait {
+pub struct WaitArgs {
     /// Return only when everything settled: shards have arrived, old owners have deleted, groups that left are gone
     #[arg(long)]
     wait: bool,
@@ -27,9 +27,14 @@ pub struct Wait {
 }
 
 /// Reports configuration `config`, after waiting for it if asked to; `leaving` are the groups that must be gone then.
-pub async fn finish(common: &Common, config: u64, leaving: &[u64], wait: &Wait) -> Result<()> {
+pub async fn report_committed(
+    common: &GlobalArgs,
+    config: u64,
+    leaving: &[u64],
+    wait: &WaitArgs,
+) -> Result<()> {
     if wait.wait {
-        until_settled(common, config, leaving, wait.wait_timeout).await?;
+        wait_until_settled(common, config, leaving, wait.wait_timeout).await?;
     }
     match (common.json, wait.wait) {
         (true, false) => output::json(&json!({ "config": config })),
@@ -40,76 +45,77 @@ pub async fn finish(common: &Common, config: u64, leaving: &[u64], wait: &Wait) 
 }
 
 /// Waits until every group has carried out a configuration; says meanwhile what is going on.
-pub async fn until_settled(
-    common: &Common,
+pub async fn wait_until_settled(
+    common: &GlobalArgs,
     config: u64,
     leaving: &[u64],
-    limit: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> Result<()> {
-    let progress = Progress::copying();
-    let (started, mut copied) = (Instant::now(), Copied::default());
+    let progress = Progress::bytes_with_changing_total();
+    let (started, mut copied) = (Instant::now(), CopyProgress::default());
     loop {
-        let waiting = match probe::view(&common.endpoints.0, common.timeout).await {
+        let waiting = match probe::cluster_view(&common.endpoints.0, common.timeout).await {
             Ok(view) => {
-                let (done, total) = copied.see(&moving(&view));
-                progress.reach(done, total);
-                match waiting_for(&view, config, leaving) {
-                    Some(what) => what,
+                let (done, total) = copied.update(&active_moves(&view));
+                progress.set_position(done, total);
+                match pending_work(&view, config, leaving) {
+                    Some(description) => description,
                     None => return Ok(()),
                 }
             }
-            Err(error) => exit::words(&error),
+            Err(error) => exit::format_chain(&error),
         };
-        progress.say(format!("config {config}: {waiting}"));
-        if let Some(limit) = limit.filter(|limit| started.elapsed() >= *limit) {
-            let limit = duration::shown(limit);
+        progress.set_status(format!("config {config}: {waiting}"));
+        if let Some(timeout) = timeout.filter(|timeout| started.elapsed() >= *timeout) {
+            let timeout = duration::format(timeout);
             return Err(exit::unreachable(format!(
-                "config {config} is committed, but not settled after {limit}: {waiting}; it goes on by itself"
+                "config {config} is committed, but not settled after {timeout}: {waiting}; it goes on by itself"
             )));
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// How large the shards are that were seen on their way.
 #[derive(Default)]
-struct Copied(BTreeMap<u32, u64>);
+struct CopyProgress(BTreeMap<u32, u64>);
 
-impl Copied {
+impl CopyProgress {
     /// How much has arrived, and how much it is. A shard that is no longer on its way counts as arrived.
-    fn see(&mut self, moves: &[Moving]) -> (u64, u64) {
-        for one in moves.iter().filter(|one| one.bytes_remaining > 0) {
-            self.0.insert(one.shard, one.bytes_done.saturating_add(one.bytes_remaining));
+    fn update(&mut self, moves: &[ActiveMove]) -> (u64, u64) {
+        for shard_move in moves.iter().filter(|shard_move| shard_move.bytes_remaining > 0) {
+            self.0.insert(shard_move.shard, shard_move.bytes_done.saturating_add(shard_move.bytes_remaining));
         }
         let total: u64 = self.0.values().sum();
-        (total.saturating_sub(moves.iter().map(|one| one.bytes_remaining).sum()), total)
+        (total.saturating_sub(moves.iter().map(|shard_move| shard_move.bytes_remaining).sum()), total)
     }
 }
 
 /// What is still to be done; none: everything settled.
-fn waiting_for(view: &probe::View, config: u64, leaving: &[u64]) -> Option<String> {
-    if view.config.as_ref().is_none_or(|seen| seen.num < config) {
+fn pending_work(view: &probe::ClusterView, config: u64, leaving: &[u64]) -> Option<String> {
+    if view.config.as_ref().is_none_or(|current| current.num < config) {
         return Some("waiting for a controller that knows it".to_owned());
     }
-    let left = |group: &&GroupRecord| leaving.contains(&group.gid) && group.incarnation <= config;
+    let has_left = |group: &&GroupRecord| leaving.contains(&group.gid) && group.incarnation <= config;
     let unsettled = |group: &&GroupRecord| {
-        let gone = group.state() == GroupState::TornDown;
-        group.gid != 0 && !gone && (group.settled < config || left(group))
+        let torn_down = group.state() == GroupState::TornDown;
+        group.gid != 0 && !torn_down && (group.settled < config || has_left(group))
     };
     let waiting: Vec<_> =
-        view.directory.groups.iter().filter(unsettled).map(|group| group.gid.to_string()).collect();
+        view.registry.groups.iter().filter(unsettled).map(|group| group.gid.to_string()).collect();
     if waiting.is_empty() {
         return None;
     }
     let mut text = format!("waiting for group {}", waiting.join(", "));
-    let moves = moving(view);
+    let moves = active_moves(view);
     if !moves.is_empty() {
-        let steps: std::collections::BTreeSet<&str> = moves.iter().map(|one| one.step.as_str()).collect();
+        let steps: std::collections::BTreeSet<&str> =
+            moves.iter().map(|shard_move| shard_move.step.as_str()).collect();
         let steps: Vec<&str> = steps.into_iter().collect();
         text += &format!("; {} shards moving ({})", moves.len(), steps.join("; "));
     }
-    if let Some(trouble) = judge(view).problems.first() {
-        text += &format!(" ({trouble})");
+    if let Some(problem) = assess(view).problems.first() {
+        text += &format!(" ({problem})");
     }
     Some(text)
 }
@@ -120,21 +126,21 @@ mod tests {
     use flotilla_proto::ctrl_v1::ShardConfig;
 
     #[test]
-    fn shards_that_have_arrived_stay_in_the_bar() {
-        let shard = |shard, bytes_done, bytes_remaining| Moving {
+    fn completed_moves_still_count_toward_progress() {
+        let shard = |shard, bytes_done, bytes_remaining| ActiveMove {
             shard,
             bytes_done,
             bytes_remaining,
-            ..Moving::default()
+            ..ActiveMove::default()
         };
-        let mut copied = Copied::default();
-        assert_eq!(copied.see(&[shard(1, 60, 40), shard(2, 0, 50)]), (60, 150));
-        assert_eq!(copied.see(&[shard(1, 0, 0), shard(2, 10, 40)]), (110, 150), "its old owner deletes");
-        assert_eq!(copied.see(&[]), (150, 150));
+        let mut copied = CopyProgress::default();
+        assert_eq!(copied.update(&[shard(1, 60, 40), shard(2, 0, 50)]), (60, 150));
+        assert_eq!(copied.update(&[shard(1, 0, 0), shard(2, 10, 40)]), (110, 150), "its old owner deletes");
+        assert_eq!(copied.update(&[]), (150, 150));
     }
 
     #[test]
-    fn settled_means_every_group_and_the_gone_are_gone() {
+    fn settled_requires_all_groups_and_teardown_of_leaving_groups() {
         let group = |gid, settled, state: GroupState| GroupRecord {
             gid,
             settled,
@@ -142,14 +148,14 @@ mod tests {
             ..GroupRecord::default()
         };
         let mut view =
-            probe::View { config: Some(ShardConfig { num: 5, shards: vec![] }), ..Default::default() };
-        view.directory.groups = vec![group(1, 5, GroupState::Live), group(2, 5, GroupState::Leaving)];
-        assert_eq!(waiting_for(&view, 5, &[]), None);
-        assert!(waiting_for(&view, 5, &[2]).is_some_and(|text| text.starts_with("waiting for group 2")));
-        assert!(waiting_for(&view, 6, &[]).is_some());
-        view.directory.groups[1].state = GroupState::TornDown.into();
-        assert_eq!(waiting_for(&view, 5, &[2]), None);
-        view.directory.groups[0].settled = 4;
-        assert!(waiting_for(&view, 5, &[2]).is_some());
+            probe::ClusterView { config: Some(ShardConfig { num: 5, shards: vec![] }), ..Default::default() };
+        view.registry.groups = vec![group(1, 5, GroupState::Live), group(2, 5, GroupState::Leaving)];
+        assert_eq!(pending_work(&view, 5, &[]), None);
+        assert!(pending_work(&view, 5, &[2]).is_some_and(|text| text.starts_with("waiting for group 2")));
+        assert!(pending_work(&view, 6, &[]).is_some());
+        view.registry.groups[1].state = GroupState::TornDown.into();
+        assert_eq!(pending_work(&view, 5, &[2]), None);
+        view.registry.groups[0].settled = 4;
+        assert!(pending_work(&view, 5, &[2]).is_some());
     }
 }

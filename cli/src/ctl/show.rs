@@ -4,130 +4,141 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{
-    Cause, Change, Directory, GetCareResponse, GroupRecord, NodeRecord, ShardConfig, get_care_response,
+    ChangeCause, GetSchedulerStatusResponse, GroupRecord, NodeRecord, Registry, ReplicaChange, ShardConfig,
+    get_scheduler_status_response,
 };
 use serde_json::{Value, json};
 
 use crate::duration;
 use crate::status::state_name;
-use crate::table::{self, ranges, table};
+use crate::table::{self, format_ranges, table};
 
 /// Every group of a configuration with its nodes: those that had joined by then and not left, and any other owner.
-fn members(config: &ShardConfig, directory: &Directory) -> BTreeMap<u64, Vec<u64>> {
-    let joined = |group: &&GroupRecord| {
-        group.gid != 0 && group.incarnation <= config.num && (group.left == 0 || group.left > config.num)
+fn group_nodes(config: &ShardConfig, registry: &Registry) -> BTreeMap<u64, Vec<u64>> {
+    let is_member = |group: &&GroupRecord| {
+        group.gid != 0
+            && group.incarnation <= config.num
+            && (group.leave_config == 0 || group.leave_config > config.num)
     };
     let nodes = |group: &GroupRecord| group.replicas.iter().map(|replica| replica.node).collect();
-    let mut found: BTreeMap<u64, Vec<u64>> =
-        directory.groups.iter().filter(joined).map(|group| (group.gid, nodes(group))).collect();
+    let mut by_group: BTreeMap<u64, Vec<u64>> =
+        registry.groups.iter().filter(is_member).map(|group| (group.gid, nodes(group))).collect();
     for gid in config.shards.iter().filter(|gid| **gid != 0) {
-        found.entry(*gid).or_default();
+        by_group.entry(*gid).or_default();
     }
-    found
+    by_group
 }
 
 /// `{"num", "shards": [gid, ...], "groups": {gid: [node, ...]}}`.
-pub fn config(config: &ShardConfig, directory: &Directory) -> Value {
-    json!({ "num": config.num, "shards": config.shards, "groups": members(config, directory) })
+pub fn config_json(config_json: &ShardConfig, registry: &Registry) -> Value {
+    json!({ "num": config_json.num, "shards": config_json.shards, "groups": group_nodes(config_json, registry) })
 }
 
 /// A configuration for people: each group with its nodes and shards.
-pub fn config_text(config: &ShardConfig, directory: &Directory) -> String {
+pub fn config_text(config: &ShardConfig, registry: &Registry) -> String {
     let mut rows = table([">group", "nodes", ">shards", "which"]);
     let shards_of = |gid: u64| -> Vec<u32> {
         let owned = config.owners().filter(|(_, owner)| owner.get() == gid);
         owned.map(|(shard, _)| shard.get()).collect()
     };
-    for (gid, nodes) in members(config, directory) {
+    for (gid, nodes) in group_nodes(config, registry) {
         let shards = shards_of(gid);
-        rows.add_row([gid.to_string(), joined(&nodes), shards.len().to_string(), ranges(&shards)]);
+        rows.add_row([gid.to_string(), join_ids(&nodes), shards.len().to_string(), format_ranges(&shards)]);
     }
-    let nobody = shards_of(0);
-    if !nobody.is_empty() {
-        rows.add_row(["nobody".into(), String::new(), nobody.len().to_string(), ranges(&nobody)]);
+    let unassigned = shards_of(0);
+    if !unassigned.is_empty() {
+        rows.add_row([
+            "nobody".into(),
+            String::new(),
+            unassigned.len().to_string(),
+            format_ranges(&unassigned),
+        ]);
     }
-    format!("config {}\n\n{}", config.num, table::text(&rows))
+    format!("config {}\n\n{}", config.num, table::render(&rows))
 }
 
-fn joined(numbers: &[u64]) -> String {
+fn join_ids(numbers: &[u64]) -> String {
     numbers.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// Every group of the directory.
-pub fn groups(directory: &Directory) -> Vec<Value> {
-    directory.groups.iter().map(group).collect()
+pub fn groups_json(registry: &Registry) -> Vec<Value> {
+    registry.groups.iter().map(group_json).collect()
 }
 
-fn group(group: &GroupRecord) -> Value {
+fn group_json(group_json: &GroupRecord) -> Value {
     let replica = |replica: &flotilla_proto::ctrl_v1::Replica| json!({ "node": replica.node, "member": replica.member, "disk": replica.disk });
     json!({
-        "gid": group.gid,
-        "incarnation": group.incarnation,
-        "state": state_name(group.state()),
-        "initialised": group.initialised,
-        "settled": group.settled,
-        "left": group.left,
-        "replicas": group.replicas.iter().map(replica).collect::<Vec<_>>(),
-        "change": group.change.as_ref().map(|change| json!({
+        "gid": group_json.gid,
+        "incarnation": group_json.incarnation,
+        "state": state_name(group_json.state()),
+        "initialised": group_json.initialised,
+        "settled": group_json.settled,
+        "left": group_json.leave_config,
+        "replicas": group_json.replicas.iter().map(replica).collect::<Vec<_>>(),
+        "change": group_json.change.as_ref().map(|change| json!({
             "cause": cause_name(change.cause()),
-            "joins": change.joins,
-            "goes": change.goes.iter().map(|replica| replica.node).collect::<Vec<_>>(),
+            "joins": change.adding_node,
+            "goes": change.removing.iter().map(|replica| replica.node).collect::<Vec<_>>(),
         })),
     })
 }
 
 /// Why replicas change, in a word.
-fn cause_name(cause: Cause) -> &'static str {
+fn cause_name(cause: ChangeCause) -> &'static str {
     match cause {
-        Cause::Wish => "asked for",
-        Cause::Drain => "drained",
-        Cause::Lost => "lost",
-        Cause::Zone => "zone",
-        Cause::Undo => "taken back",
-        Cause::Wiped => "new disk",
-        Cause::Balance => "balance",
+        ChangeCause::Requested => "asked for",
+        ChangeCause::Drain => "drained",
+        ChangeCause::Lost => "lost",
+        ChangeCause::Zone => "zone",
+        ChangeCause::Rollback => "taken back",
+        ChangeCause::Wiped => "new disk",
+        ChangeCause::Balance => "balance",
     }
 }
 
 /// A change of replicas for people: `node 4 joins, node 2 goes (drained)`.
-pub fn change_text(change: &Change) -> String {
-    let joins = Some(change.joins).filter(|node| *node != 0).map(|node| format!("node {node} joins"));
-    let goes = change.goes.iter().map(|replica| format!("node {} goes", replica.node));
-    let words: Vec<String> = joins.into_iter().chain(goes).collect();
-    format!("{} ({})", words.join(", "), cause_name(change.cause()))
+pub fn change_text(change: &ReplicaChange) -> String {
+    let joining = Some(change.adding_node).filter(|node| *node != 0).map(|node| format!("node {node} joins"));
+    let leaving = change.removing.iter().map(|replica| format!("node {} goes", replica.node));
+    let parts: Vec<String> = joining.into_iter().chain(leaving).collect();
+    format!("{} ({})", parts.join(", "), cause_name(change.cause()))
 }
 
 /// Every group of the directory, for people.
-pub fn groups_text(directory: &Directory) -> String {
+pub fn groups_text(registry: &Registry) -> String {
     let mut rows = table(["group", "state", ">since config", ">settled", "nodes", "members", "changing"]);
-    for group in &directory.groups {
+    for group in &registry.groups {
         let name = if group.gid == 0 { "controller".to_owned() } else { group.gid.to_string() };
         let nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.node).collect();
-        let members: Vec<u64> = group.replicas.iter().map(|replica| replica.member).collect();
+        let group_nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.member).collect();
         let state = if group.initialised { state_name(group.state()) } else { "starting" };
         rows.add_row([
             name,
             state.to_owned(),
             group.incarnation.to_string(),
             group.settled.to_string(),
-            joined(&nodes),
-            joined(&members),
+            join_ids(&nodes),
+            join_ids(&group_nodes),
             group.change.as_ref().map_or_else(String::new, change_text),
         ]);
     }
-    table::text(&rows)
+    table::render(&rows)
 }
 
 /// What the controller's leader knows of a node's life.
-pub fn heard(care: &GetCareResponse, node: u64) -> Option<&get_care_response::Node> {
-    care.nodes.iter().find(|heard| heard.node == node)
+pub fn node_liveness(
+    scheduler: &GetSchedulerStatusResponse,
+    node: u64,
+) -> Option<&get_scheduler_status_response::Node> {
+    scheduler.nodes.iter().find(|liveness| liveness.node == node)
 }
 
-/// A node's life for people: `alive`, `out of touch for 12.0 s`.
-pub fn health_text(heard: &get_care_response::Node) -> String {
-    let silence = format!("out of touch for {}", duration::shown(Duration::from_millis(heard.silent_ms)));
-    match heard.health.as_str() {
-        "alive" if heard.stopping => "stopping".to_owned(),
+/// A node's life for people: `is_live`, `out of touch for 12.0 s`.
+pub fn health_text(liveness: &get_scheduler_status_response::Node) -> String {
+    let silence = format!("out of touch for {}", duration::format(Duration::from_millis(liveness.silent_ms)));
+    match liveness.health.as_str() {
+        "alive" if liveness.stopping => "stopping".to_owned(),
         "alive" => "alive".to_owned(),
         "lost" => format!("given up: {silence}"),
         _ => silence,
@@ -135,44 +146,44 @@ pub fn health_text(heard: &get_care_response::Node) -> String {
 }
 
 /// Why replicas cannot go where they should, a line each.
-pub fn obstacles_text(care: &GetCareResponse) -> String {
-    care.obstacles.iter().map(|obstacle| format!("stuck: {obstacle}\n")).collect()
+pub fn obstacles_text(scheduler: &GetSchedulerStatusResponse) -> String {
+    scheduler.blockers.iter().map(|obstacle| format!("stuck: {obstacle}\n")).collect()
 }
 
 /// Every node of the directory.
-pub fn nodes(directory: &Directory, care: &GetCareResponse) -> Vec<Value> {
+pub fn nodes_json(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -> Vec<Value> {
     let node = |record: &NodeRecord| {
-        let heard = heard(care, record.node);
+        let liveness = node_liveness(scheduler, record.node);
         json!({
             "node": record.node,
             "address": record.address,
             "zone": record.zone,
             "disk": record.disk,
             "drained": record.drained,
-            "groups": hosted(directory, record.node),
-            "leads": heard.map(|heard| heard.leads),
-            "health": heard.map(|heard| &heard.health),
-            "silent_ms": heard.map(|heard| heard.silent_ms),
+            "groups": hosted_groups(registry, record.node),
+            "leads": liveness.map(|liveness| liveness.leaders),
+            "health": liveness.map(|liveness| &liveness.health),
+            "silent_ms": liveness.map(|liveness| liveness.silent_ms),
         })
     };
-    directory.nodes.iter().map(node).collect()
+    registry.nodes.iter().map(node).collect()
 }
 
 /// The groups that have a replica on a node, without those that are gone.
-fn hosted(directory: &Directory, node: u64) -> Vec<u64> {
-    let here = |group: &&GroupRecord| group.replicas.iter().any(|replica| replica.node == node);
-    let alive = |group: &&GroupRecord| state_name(group.state()) != "torn down";
-    directory.groups.iter().filter(here).filter(alive).map(|group| group.gid).collect()
+fn hosted_groups(registry: &Registry, node: u64) -> Vec<u64> {
+    let is_hosted = |group: &&GroupRecord| group.replicas.iter().any(|replica| replica.node == node);
+    let is_live = |group: &&GroupRecord| state_name(group.state()) != "torn down";
+    registry.groups.iter().filter(is_hosted).filter(is_live).map(|group| group.gid).collect()
 }
 
 /// Every node of the directory, for people.
-pub fn nodes_text(directory: &Directory, care: &GetCareResponse) -> String {
+pub fn nodes_text(registry: &Registry, scheduler: &GetSchedulerStatusResponse) -> String {
     let mut rows = table([">node", "address", "zone", "groups (0 is the controller)", "state"]);
-    for record in &directory.nodes {
-        let groups = joined(&hosted(directory, record.node));
+    for record in &registry.nodes {
+        let groups = join_ids(&hosted_groups(registry, record.node));
         let drained = record.drained.then(|| "drained".to_owned());
         let state: Vec<String> =
-            heard(care, record.node).map(health_text).into_iter().chain(drained).collect();
+            node_liveness(scheduler, record.node).map(health_text).into_iter().chain(drained).collect();
         rows.add_row([
             record.node.to_string(),
             record.address.clone(),
@@ -181,7 +192,7 @@ pub fn nodes_text(directory: &Directory, care: &GetCareResponse) -> String {
             state.join(", "),
         ]);
     }
-    table::text(&rows) + &obstacles_text(care)
+    table::render(&rows) + &obstacles_text(scheduler)
 }
 
 #[cfg(test)]
@@ -190,17 +201,17 @@ mod tests {
     use flotilla_proto::ctrl_v1::Replica;
 
     #[test]
-    fn a_configuration_shows_the_groups_of_its_time() {
-        let group = |gid, incarnation, left| GroupRecord {
+    fn config_lists_groups_that_existed_at_its_number() {
+        let group = |gid, incarnation, leave_config| GroupRecord {
             gid,
             incarnation,
-            left,
+            leave_config,
             replicas: vec![Replica { node: gid + 10, member: 1, disk: 1 }],
             ..GroupRecord::default()
         };
         let groups = vec![group(0, 0, 0), group(1, 1, 0), group(2, 1, 3), group(3, 4, 0)];
-        let directory = Directory { groups, ..Directory::default() };
-        let at = |num| config(&ShardConfig { num, shards: vec![1, 9] }, &directory)["groups"].clone();
+        let registry = Registry { groups, ..Registry::default() };
+        let at = |num| config_json(&ShardConfig { num, shards: vec![1, 9] }, &registry)["groups"].clone();
         assert_eq!(at(2), json!({ "1": [11], "2": [12], "9": [] }));
         assert_eq!(at(3), json!({ "1": [11], "9": [] }));
         assert_eq!(at(4), json!({ "1": [11], "3": [13], "9": [] }));

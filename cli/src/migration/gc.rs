@@ -7,9 +7,9 @@ use flotilla_objstore::Orphans;
 use flotilla_proto::migration_v1::ListRequest;
 use serde_json::json;
 
-use super::ask::Asker;
-use super::reach::{self, ReachArgs};
-use crate::Common;
+use super::client::MigrationClient;
+use super::target::{self, TargetArgs};
+use crate::GlobalArgs;
 use crate::{output, table};
 
 /// Arguments of `flotilla migration gc`.
@@ -22,7 +22,7 @@ An upload with parts, under a key that MANIFEST.json names, is spared: they may 
 pub struct GcArgs {
     /// The target.
     #[command(flatten)]
-    reach: ReachArgs,
+    target: TargetArgs,
     /// Delete what was found; without it, it is only shown
     #[arg(long)]
     delete: bool,
@@ -32,27 +32,27 @@ pub struct GcArgs {
 }
 
 /// Finds orphans, and deletes them if asked to.
-pub async fn run(common: &Common, asker: &Asker, args: GcArgs) -> Result<()> {
-    let target = reach::open(&args.reach)?;
-    let active = if args.no_cluster { BTreeSet::new() } else { active(asker).await? };
-    let orphans = target.orphans(&active).await.map_err(|error| reach::failed(&error))?;
+pub async fn run(common: &GlobalArgs, client: &MigrationClient, args: GcArgs) -> Result<()> {
+    let target = target::open(&args.target)?;
+    let active = if args.no_cluster { BTreeSet::new() } else { active_prefixes(client).await? };
+    let orphans = target.find_orphans(&active).await.map_err(|error| target::to_exit_error(&error))?;
     if args.delete {
-        target.sweep(&orphans).await.map_err(|error| reach::failed(&error))?;
+        target.delete_orphans(&orphans).await.map_err(|error| target::to_exit_error(&error))?;
     }
-    show(common, &orphans, args.delete)
+    print_orphans(common, &orphans, args.delete)
 }
 
 /// The folders of migrations that are not over or not tidied up.
-async fn active(asker: &Asker) -> Result<BTreeSet<String>> {
-    let answer = asker
-        .ask(
-            |mut grpc| async move { grpc.list(ListRequest { stale: false, ..ListRequest::default() }).await },
-        )
+async fn active_prefixes(client: &MigrationClient) -> Result<BTreeSet<String>> {
+    let response = client
+        .call_leader(|mut grpc| async move {
+            grpc.list(ListRequest { stale: false, ..ListRequest::default() }).await
+        })
         .await?;
-    Ok(answer.records.iter().filter(|record| record.is_owed()).map(|record| record.folder()).collect())
+    Ok(response.jobs.iter().filter(|job| job.has_pending_work()).map(|job| job.directory()).collect())
 }
 
-fn show(common: &Common, orphans: &Orphans, deleted: bool) -> Result<()> {
+fn print_orphans(common: &GlobalArgs, orphans: &Orphans, deleted: bool) -> Result<()> {
     let bytes: u64 = orphans.objects.iter().map(|object| object.size).sum();
     if common.json {
         let objects: Vec<_> =
@@ -65,16 +65,16 @@ fn show(common: &Common, orphans: &Orphans, deleted: bool) -> Result<()> {
         );
     }
     for object in &orphans.objects {
-        output::line(format!("object  {}  {}", object.key, table::size(object.size)))?;
+        output::line(format!("object  {}  {}", object.key, table::format_bytes(object.size)))?;
     }
     for upload in &orphans.uploads {
         output::line(format!("upload  {}  {}", upload.key, upload.upload_id))?;
     }
     for upload in &orphans.spared {
-        let why = "an upload whose parts may be the dump's; it is an orphan once the manifest is gone";
-        output::line(format!("spared  {}  {}: {why}", upload.key, upload.upload_id))?;
+        let reason = "an upload whose parts may be the dump's; it is an orphan once the manifest is gone";
+        output::line(format!("spared  {}  {}: {reason}", upload.key, upload.upload_id))?;
     }
-    let (objects, uploads, size) = (orphans.objects.len(), orphans.uploads.len(), table::size(bytes));
+    let (objects, uploads, size) = (orphans.objects.len(), orphans.uploads.len(), table::format_bytes(bytes));
     match (objects + uploads, deleted) {
         (0, _) => output::line("no orphans"),
         (_, true) => output::line(format!("deleted: objects {objects} ({size}), uploads {uploads}")),

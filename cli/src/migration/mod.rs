@@ -1,12 +1,12 @@
 //! `flotilla migration`: carries the cluster to object storage.
 
-pub mod ask;
+pub mod client;
 mod gc;
-pub mod reach;
 pub mod restore;
 mod show;
 mod start;
 pub mod store;
+pub mod target;
 mod verify;
 mod watch;
 
@@ -17,10 +17,10 @@ use flotilla_proto::migration_v1::{
 };
 use serde_json::json;
 
-use crate::Common;
+use crate::GlobalArgs;
 use crate::{exit, output};
-use ask::{Asker, accepted};
-use start::{GoalArgs, StartArgs};
+use client::{MigrationClient, ensure_accepted};
+use start::{JobArgs, StartArgs};
 
 /// What `migration` takes.
 #[derive(clap::Args, Debug)]
@@ -34,7 +34,7 @@ pub struct MigrationArgs {
 #[derive(Subcommand, Debug)]
 pub enum MigrationCommand {
     /// Look at what would fail later: the target, the groups, the disks; and estimate bytes and time
-    Preflight(GoalArgs),
+    Preflight(JobArgs),
     /// Carry the cluster to object storage: s3://bucket/prefix, or the http address of a migration store
     #[command(
         after_help = "Credentials come from each node's environment (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, \
@@ -87,42 +87,43 @@ While the groups are frozen, writes are refused as read-only; see --freeze-until
 }
 
 /// Does what was asked.
-pub async fn run(common: &Common, command: MigrationCommand) -> Result<()> {
-    let asker = Asker::new(common);
+pub async fn run(common: &GlobalArgs, command: MigrationCommand) -> Result<()> {
+    let client = MigrationClient::new(common);
     match command {
-        MigrationCommand::Preflight(goal) => start::preflight(common, &asker, goal).await,
-        MigrationCommand::Start(args) => start::start(common, &asker, *args).await,
-        MigrationCommand::Status { id } => status(common, &asker, id.unwrap_or(0)).await,
-        MigrationCommand::Watch { id } => watch::follow(common, &asker, id.unwrap_or(0)).await,
-        MigrationCommand::Cancel { id, all: _ } => cancel(common, &asker, id.unwrap_or(0)).await,
-        MigrationCommand::Retry { id, wait } => retry(common, &asker, id.unwrap_or(0), wait).await,
-        MigrationCommand::List => list(common, &asker).await,
-        MigrationCommand::Forget { id, force } => forget(common, &asker, id, force).await,
+        MigrationCommand::Preflight(args) => start::preflight(common, &client, args).await,
+        MigrationCommand::Start(args) => start::start(common, &client, *args).await,
+        MigrationCommand::Status { id } => status(common, &client, id.unwrap_or(0)).await,
+        MigrationCommand::Watch { id } => watch::follow(common, &client, id.unwrap_or(0)).await,
+        MigrationCommand::Cancel { id, all: _ } => cancel(common, &client, id.unwrap_or(0)).await,
+        MigrationCommand::Retry { id, wait } => retry(common, &client, id.unwrap_or(0), wait).await,
+        MigrationCommand::List => list(common, &client).await,
+        MigrationCommand::Forget { id, force } => forget(common, &client, id, force).await,
         MigrationCommand::Verify(args) => verify::run(common, args).await,
-        MigrationCommand::Restore(args) => restore::run(common, &asker, args).await,
-        MigrationCommand::Gc(args) => gc::run(common, &asker, args).await,
+        MigrationCommand::Restore(args) => restore::run(common, &client, args).await,
+        MigrationCommand::Gc(args) => gc::run(common, &client, args).await,
     }
 }
 
-async fn get(asker: &Asker, id: u64) -> Result<GetResponse> {
+async fn get(client: &MigrationClient, id: u64) -> Result<GetResponse> {
     let request = GetRequest { id, stale: false };
-    asker.ask(|mut grpc| async move { grpc.get(request).await }).await
+    client.call_leader(|mut grpc| async move { grpc.get(request).await }).await
 }
 
-async fn status(common: &Common, asker: &Asker, id: u64) -> Result<()> {
-    let GetResponse { record, work, .. } = get(asker, id).await?;
-    match record {
-        Some(record) if common.json => output::json(&show::json(&record, &work)),
-        Some(record) => output::raw(&[show::text(&record, &work).as_bytes()]),
-        None if id > 0 => Err(exit::no(format!("there is no migration {id}"))),
+async fn status(common: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
+    let GetResponse { job, workers, .. } = get(client, id).await?;
+    match job {
+        Some(job) if common.json => output::json(&show::json(&job, &workers)),
+        Some(job) => output::raw(&[show::text(&job, &workers).as_bytes()]),
+        None if id > 0 => Err(exit::failure(format!("there is no migration {id}"))),
         None if common.json => output::json(&json!(null)),
         None => output::line("no migration yet; start one with flotilla migration start s3://bucket/prefix"),
     }
 }
 
-async fn cancel(common: &Common, asker: &Asker, id: u64) -> Result<()> {
-    let answer = asker.ask(|mut grpc| async move { grpc.cancel(CancelRequest { id }).await }).await?;
-    let count = accepted(answer)?.count;
+async fn cancel(common: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
+    let response =
+        client.call_leader(|mut grpc| async move { grpc.cancel(CancelRequest { id }).await }).await?;
+    let count = ensure_accepted(response)?.count;
     match count {
         _ if common.json => output::json(&json!({ "cancelled": count })),
         0 => output::line("nothing to cancel"),
@@ -131,25 +132,26 @@ async fn cancel(common: &Common, asker: &Asker, id: u64) -> Result<()> {
     }
 }
 
-async fn retry(common: &Common, asker: &Asker, id: u64, wait: bool) -> Result<()> {
-    let request = RetryRequest { request_id: asker.request_id(), id };
-    let answer = accepted(asker.ask(|mut grpc| async move { grpc.retry(request).await }).await?)?;
-    start::started(common, asker, &answer, wait).await
+async fn retry(common: &GlobalArgs, client: &MigrationClient, id: u64, wait: bool) -> Result<()> {
+    let request = RetryRequest { request_id: client.request_id(), id };
+    let response =
+        ensure_accepted(client.call_leader(|mut grpc| async move { grpc.retry(request).await }).await?)?;
+    start::report_started(common, client, &response, wait).await
 }
 
-async fn list(common: &Common, asker: &Asker) -> Result<()> {
+async fn list(common: &GlobalArgs, client: &MigrationClient) -> Result<()> {
     let request = ListRequest::default();
-    let answer = asker.ask(|mut grpc| async move { grpc.list(request).await }).await?;
+    let response = client.call_leader(|mut grpc| async move { grpc.list(request).await }).await?;
     if common.json {
-        let all: Vec<_> = answer.records.iter().map(|record| show::json(record, &[])).collect();
+        let all: Vec<_> = response.jobs.iter().map(|job| show::json(job, &[])).collect();
         return output::json(&all.into());
     }
-    output::raw(&[show::list(&answer.records).as_bytes()])
+    output::raw(&[show::list(&response.jobs).as_bytes()])
 }
 
-async fn forget(common: &Common, asker: &Asker, id: u64, force: bool) -> Result<()> {
+async fn forget(common: &GlobalArgs, client: &MigrationClient, id: u64, force: bool) -> Result<()> {
     let request = ForgetRequest { id, force };
-    accepted(asker.ask(|mut grpc| async move { grpc.forget(request).await }).await?)?;
+    ensure_accepted(client.call_leader(|mut grpc| async move { grpc.forget(request).await }).await?)?;
     if common.json {
         output::json(&json!({ "forgotten": id }))
     } else {

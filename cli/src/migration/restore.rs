@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::restore_v1::restore_service_client::RestoreServiceClient;
-use flotilla_proto::restore_v1::{Progress as Step, RunRequest};
+use flotilla_proto::restore_v1::{RestoreProgress as Step, RunRequest};
 use serde_json::json;
 
-use super::ask::Asker;
-use crate::Common;
+use super::client::MigrationClient;
+use crate::GlobalArgs;
 use crate::progress::Progress;
 use crate::{exit, output, table};
 
 /// How long a node may take to answer at all.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `flotilla migration restore`.
 #[derive(clap::Args, Debug)]
@@ -34,72 +34,80 @@ pub struct RestoreArgs {
 }
 
 /// How long to look for a node that goes on, after one broke off.
-const GOING_ON: Duration = Duration::from_secs(60);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two looks.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What became of a restore at one node.
-enum At {
+enum AttemptOutcome {
     /// It came to an end, good or bad.
-    Ended(Step),
+    Finished(Step),
     /// It began there, and the node broke off.
-    BrokeOff(String),
+    Interrupted(String),
     /// It did not begin there.
-    Refused(String),
+    NotStarted(String),
 }
 
 /// Restores, and says how far it is. When a node breaks off another one goes on where it was; after a failure the same
 /// command does.
-pub async fn run(common: &Common, asker: &Asker, args: RestoreArgs) -> Result<()> {
+pub async fn run(common: &GlobalArgs, client: &MigrationClient, args: RestoreArgs) -> Result<()> {
     let request = RunRequest {
         url: args.url.unwrap_or_default(),
         credentials_file: args.credentials_file.unwrap_or_default(),
         external_id: args.external_id.unwrap_or_default(),
         abandon: args.abandon,
     };
-    let bar = Progress::steps();
-    let step = drive(asker, &common.endpoints.0, &request, &bar).await?;
+    let bar = Progress::spinner();
+    let step = run_with_failover(client, &common.endpoints.0, &request, &bar).await?;
     drop(bar);
-    ended(common, &request, &step)
+    report_result(common, &request, &step)
 }
 
 /// Has these nodes restore, one after the other if one breaks off, until it came to an end, good or bad.
-pub async fn drive(
-    asker: &Asker,
+pub async fn run_with_failover(
+    client: &MigrationClient,
     endpoints: &[String],
     request: &RunRequest,
     bar: &Progress,
 ) -> Result<Step> {
-    let mut until = None;
+    let mut deadline = None;
     loop {
-        let mut last = "no endpoint is known".to_owned();
+        let mut last_error = "no endpoint is known".to_owned();
         for address in endpoints {
-            match at(asker, address, request.clone(), bar).await {
-                At::Ended(step) => return Ok(step),
-                At::BrokeOff(why) => {
-                    bar.say(format!("{address} broke off: {why}; another node goes on"));
-                    until = Some(Instant::now() + GOING_ON);
-                    last = format!("{address} broke off: {why}; the same command goes on where it was");
+            match attempt_on_node(client, address, request.clone(), bar).await {
+                AttemptOutcome::Finished(step) => return Ok(step),
+                AttemptOutcome::Interrupted(reason) => {
+                    bar.set_status(format!("{address} broke off: {reason}; another node goes on"));
+                    deadline = Some(Instant::now() + FAILOVER_TIMEOUT);
+                    last_error =
+                        format!("{address} broke off: {reason}; the same command goes on where it was");
                 }
-                At::Refused(why) => last = format!("{address}: {why}"),
+                AttemptOutcome::NotStarted(reason) => last_error = format!("{address}: {reason}"),
             }
         }
-        if until.is_none_or(|until| Instant::now() >= until) {
-            return Err(exit::unreachable(last));
+        if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
+            return Err(exit::unreachable(last_error));
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn at(asker: &Asker, address: &str, request: RunRequest, bar: &Progress) -> At {
-    let service = match asker.environment().network.connect(address, ConnectionClass::Client) {
+async fn attempt_on_node(
+    client: &MigrationClient,
+    address: &str,
+    request: RunRequest,
+    bar: &Progress,
+) -> AttemptOutcome {
+    let service = match client.environment().network.connect(address, ConnectionClass::Client) {
         Ok(service) => service,
-        Err(error) => return At::Refused(error.to_string()),
+        Err(error) => return AttemptOutcome::NotStarted(error.to_string()),
     };
     let mut grpc = RestoreServiceClient::new(service);
-    let mut stream = match tokio::time::timeout(ANSWER_MAX, grpc.run(request)).await {
-        Err(_) => return At::Refused(format!("no answer within {} s", ANSWER_MAX.as_secs())),
-        Ok(Err(status)) => return At::Refused(status.message().to_owned()),
+    let mut stream = match tokio::time::timeout(RESPONSE_TIMEOUT, grpc.run(request)).await {
+        Err(_) => {
+            return AttemptOutcome::NotStarted(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()));
+        }
+        Ok(Err(status)) => return AttemptOutcome::NotStarted(status.message().to_owned()),
         Ok(Ok(opened)) => opened.into_inner(),
     };
     let mut last = Step::default();
@@ -108,28 +116,33 @@ async fn at(asker: &Asker, address: &str, request: RunRequest, bar: &Progress) -
             Ok(Some(step)) => {
                 // Where nobody looks on, a line for each phase is enough.
                 if step.phase == last.phase {
-                    bar.label(line(&step))
+                    bar.set_label(format_progress(&step))
                 } else {
-                    bar.say(line(&step))
+                    bar.set_status(format_progress(&step))
                 }
                 last = step;
             }
-            Ok(None) if last.done || !last.failure.is_empty() => return At::Ended(last),
-            Ok(None) => return At::BrokeOff("it stopped before the restore was done".to_owned()),
-            Err(status) => return At::BrokeOff(status.message().to_owned()),
+            Ok(None) if last.done || !last.failure.is_empty() => return AttemptOutcome::Finished(last),
+            Ok(None) => {
+                return AttemptOutcome::Interrupted("it stopped before the restore was done".to_owned());
+            }
+            Err(status) => return AttemptOutcome::Interrupted(status.message().to_owned()),
         }
     }
 }
 
-fn line(step: &Step) -> String {
-    let (bytes, total) = (table::size(step.bytes), table::size(step.bytes_total));
+fn format_progress(step: &Step) -> String {
+    let (bytes, total) = (table::format_bytes(step.bytes), table::format_bytes(step.bytes_total));
     format!("{}  {}/{} files  {bytes}/{total}", step.phase, step.files, step.files_total)
 }
 
-fn ended(common: &Common, request: &RunRequest, last: &Step) -> Result<()> {
+fn report_result(common: &GlobalArgs, request: &RunRequest, last: &Step) -> Result<()> {
     if !last.failure.is_empty() {
-        let again = if last.retryable { "; the same may help later" } else { "" };
-        return Err(exit::no(format!("{} ({}, in {}{again})", last.failure, last.failure_code, last.phase)));
+        let retry_hint = if last.retryable { "; the same may help later" } else { "" };
+        return Err(exit::failure(format!(
+            "{} ({}, in {}{retry_hint})",
+            last.failure, last.failure_code, last.phase
+        )));
     }
     if common.json {
         return output::json(&json!({

@@ -2,85 +2,95 @@
 
 use std::fmt::Write as _;
 
-use flotilla_cloud_migration::view::View;
-use flotilla_proto::migration_v1::{Record, WorkResponse};
+use flotilla_cloud_migration::view::JobView;
+use flotilla_proto::migration_v1::{GetWorkerStatusResponse, Job};
 use serde_json::{Value, json};
 
 use crate::table;
 
 /// Everything there is to say, secrets excepted: there are none in a record.
-pub fn json(record: &Record, work: &[WorkResponse]) -> Value {
-    let mut value = json!(View::of(record));
-    let nodes: Vec<Value> = work.iter().map(node).collect();
+pub fn json(job: &Job, workers: &[GetWorkerStatusResponse]) -> Value {
+    let mut value = json!(JobView::from_job(job));
+    let nodes: Vec<Value> = workers.iter().map(worker_json).collect();
     value["work"] = nodes.into();
     value
 }
 
-fn node(work: &WorkResponse) -> Value {
+fn worker_json(worker: &GetWorkerStatusResponse) -> Value {
     json!({
-        "node": work.node,
-        "bytes_dumped": work.bytes_dumped,
-        "bytes_sent": work.bytes_sent,
-        "dump_bytes_per_second": work.dump_bytes_per_second,
-        "upload_bytes_per_second": work.upload_bytes_per_second,
-        "parts_in_flight": work.parts_in_flight,
-        "part_retries": work.part_retries,
-        "problem": work.problem,
+        "node": worker.node,
+        "bytes_dumped": worker.bytes_dumped,
+        "bytes_sent": worker.bytes_sent,
+        "dump_bytes_per_second": worker.dump_bytes_per_second,
+        "upload_bytes_per_second": worker.upload_bytes_per_second,
+        "parts_in_flight": worker.parts_in_flight,
+        "part_retries": worker.part_retries,
+        "problem": worker.last_error,
     })
 }
 
 /// For people.
-pub fn text(record: &Record, work: &[WorkResponse]) -> String {
-    let view = View::of(record);
+pub fn text(job: &Job, workers: &[GetWorkerStatusResponse]) -> String {
+    let view = JobView::from_job(job);
     let mut text = String::new();
-    let mut say = |line: String| {
+    let mut push_line = |line: String| {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{line}");
     };
-    say(format!("migration {} (attempt {}): {}, {} %", view.id, view.attempt, view.state, view.progress));
-    say(format!("  to {}, read-only until {}", view.target, view.freeze_until));
+    push_line(format!(
+        "migration {} (attempt {}): {}, {} %",
+        view.id, view.attempt, view.state, view.progress
+    ));
+    push_line(format!("  to {}, read-only until {}", view.target, view.freeze_until));
     if let Some(error) = &view.error {
-        let again = if error.retryable { "; flotilla migration retry may help" } else { "" };
-        say(format!("  error {} in {}: {}{again}", error.code, error.phase, error.message));
+        let retry_hint = if error.retryable { "; flotilla migration retry may help" } else { "" };
+        push_line(format!("  error {} in {}: {}{retry_hint}", error.code, error.phase, error.message));
     }
     if let Some(owner) = &view.owner {
-        say(format!("  driven by node {} (epoch {})", owner.node, owner.epoch));
+        push_line(format!("  driven by node {} (epoch {})", owner.node, owner.epoch));
     }
     if let Some(freeze) = &view.freeze {
         let window = freeze.read_only_ms.map_or("still on".to_owned(), |ms| format!("{ms} ms"));
-        say(format!("  freeze {} at configuration {}: {window}", freeze.id, freeze.config));
+        push_line(format!("  freeze {} at configuration {}: {window}", freeze.id, freeze.config));
     }
     if let Some(id) = view.files_of {
-        say(format!("  with the files of migration {id}: what was written since that freeze is not in them"));
+        push_line(format!(
+            "  with the files of migration {id}: what was written since that freeze is not in them"
+        ));
     }
-    let (dumped, sent) = (table::size(view.bytes_dumped), table::size(view.bytes_uploaded));
-    let (planned, files) = (table::size(view.bytes_planned), table::size(view.bytes_files));
-    say(format!("  dumped {} of {} files, {dumped} of {planned}", view.files_dumped, view.files));
-    say(format!("  in the store {} of {} files, {sent} of {files}", view.files_done, view.files));
-    for node in work {
-        let problem = if node.problem.is_empty() { String::new() } else { format!("; {}", node.problem) };
-        let (dump, send) =
-            (table::size(node.dump_bytes_per_second), table::size(node.upload_bytes_per_second));
-        say(format!(
+    let (dumped, sent) = (table::format_bytes(view.bytes_dumped), table::format_bytes(view.bytes_uploaded));
+    let (planned, files) = (table::format_bytes(view.bytes_planned), table::format_bytes(view.bytes_files));
+    push_line(format!("  dumped {} of {} files, {dumped} of {planned}", view.files_dumped, view.files));
+    push_line(format!("  in the store {} of {} files, {sent} of {files}", view.files_done, view.files));
+    for node in workers {
+        let problem =
+            if node.last_error.is_empty() { String::new() } else { format!("; {}", node.last_error) };
+        let (dump, send) = (
+            table::format_bytes(node.dump_bytes_per_second),
+            table::format_bytes(node.upload_bytes_per_second),
+        );
+        push_line(format!(
             "  node {}: dumps {dump}/s, sends {send}/s, {} retries{problem}",
             node.node, node.part_retries
         ));
     }
     if view.files_kept {
-        say("  the nodes keep its files: flotilla migration retry sends them, and forget removes them"
-            .to_owned());
+        push_line(
+            "  the nodes keep its files: flotilla migration retry sends them, and forget removes them"
+                .to_owned(),
+        );
     }
-    for owed in &view.cleanup_pending {
-        say(format!("  to tidy up: {owed}"));
+    for cleanup in &view.cleanup_pending {
+        push_line(format!("  to tidy up: {cleanup}"));
     }
     text
 }
 
 /// All of them, a line each.
-pub fn list(records: &[Record]) -> String {
+pub fn list(jobs: &[Job]) -> String {
     let mut rows = table::table(["id", "state", "%", "files", "size", "target"]);
-    for record in records {
-        let view = View::of(record);
+    for job in jobs {
+        let view = JobView::from_job(job);
         let state = if view.cleanup_pending.is_empty() {
             view.state.to_owned()
         } else {
@@ -91,9 +101,9 @@ pub fn list(records: &[Record]) -> String {
             state,
             view.progress.to_string(),
             format!("{}/{}", view.files_done, view.files),
-            table::size(view.bytes_files),
+            table::format_bytes(view.bytes_files),
             view.target,
         ]);
     }
-    table::text(&rows)
+    table::render(&rows)
 }

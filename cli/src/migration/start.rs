@@ -2,24 +2,26 @@
 
 use anyhow::Result;
 use flotilla_cloud_migration::FreezeUntil;
-use flotilla_proto::migration_v1::{ChangeResponse, Check, Options, PreflightRequest, StartRequest, Target};
+use flotilla_proto::migration_v1::{
+    ChangeResponse, JobOptions, JobTarget, PreflightCheck, PreflightRequest, StartRequest,
+};
 use serde_json::json;
 
-use super::ask::{Asker, accepted};
+use super::client::{MigrationClient, ensure_accepted};
 use super::{show, watch};
-use crate::Common;
+use crate::GlobalArgs;
 use crate::{exit, output, table};
 
 /// Where a migration goes, and how.
 #[derive(clap::Args, Debug)]
-pub struct GoalArgs {
+pub struct JobArgs {
     /// s3://bucket/prefix, or the http address of a migration store
     url: String,
     /// A file on every node that holds the credentials; without it, they come from each node's environment
     #[arg(long, default_value = "", hide_default_value = true)]
     credentials_file: String,
     /// When writes are accepted again: pinned, dumped, uploaded, done
-    #[arg(long, default_value = "dumped", value_parser = freeze_until)]
+    #[arg(long, default_value = "dumped", value_parser = parse_freeze_until)]
     freeze_until: FreezeUntil,
     /// How long moves that are under way may take, in milliseconds
     #[arg(long, default_value_t = 300_000)]
@@ -63,7 +65,7 @@ pub struct GoalArgs {
 #[derive(clap::Args, Debug)]
 pub struct StartArgs {
     #[command(flatten)]
-    goal: GoalArgs,
+    job: JobArgs,
     /// Wait until it is over, with a progress bar
     #[arg(long)]
     wait: bool,
@@ -72,13 +74,13 @@ pub struct StartArgs {
     skip_preflight: bool,
 }
 
-fn freeze_until(word: &str) -> Result<FreezeUntil, String> {
-    FreezeUntil::from_name(word).ok_or_else(|| format!("{word:?} is none of pinned, dumped, uploaded, done"))
+fn parse_freeze_until(name: &str) -> Result<FreezeUntil, String> {
+    FreezeUntil::from_name(name).ok_or_else(|| format!("{name:?} is none of pinned, dumped, uploaded, done"))
 }
 
-impl GoalArgs {
-    fn split(self) -> (Target, Options) {
-        let options = Options {
+impl JobArgs {
+    fn into_target_and_options(self) -> (JobTarget, JobOptions) {
+        let options = JobOptions {
             freeze_until: self.freeze_until.into(),
             drain_timeout_ms: self.drain_timeout_ms,
             freeze_timeout_ms: self.freeze_timeout_ms,
@@ -93,40 +95,40 @@ impl GoalArgs {
             keep_objects: self.keep_objects,
             keep_files: self.keep_files,
         };
-        (Target { url: self.url, credentials_file: self.credentials_file }, options)
+        (JobTarget { url: self.url, credentials_file: self.credentials_file }, options)
     }
 }
 
 /// Looks at what would fail later.
-pub async fn preflight(common: &Common, asker: &Asker, goal: GoalArgs) -> Result<()> {
-    let (target, options) = goal.split();
+pub async fn preflight(common: &GlobalArgs, client: &MigrationClient, args: JobArgs) -> Result<()> {
+    let (target, options) = args.into_target_and_options();
     let request = PreflightRequest { target: Some(target), options: Some(options) };
-    let call = |mut grpc: super::ask::Grpc| {
+    let call = |mut grpc: super::client::MigrationGrpc| {
         let request = request.clone();
         async move { grpc.preflight(request).await }
     };
-    let found = asker.ask(call).await?;
-    let good = found.checks.iter().all(|check| check.ok);
+    let response = client.call_leader(call).await?;
+    let all_passed = response.checks.iter().all(|check| check.ok);
     if common.json {
-        let checks: Vec<_> = found.checks.iter().map(shown).collect();
+        let checks: Vec<_> = response.checks.iter().map(check_json).collect();
         output::json(
-            &json!({ "ok": good, "checks": checks, "bytes": found.bytes, "seconds": found.seconds }),
+            &json!({ "ok": all_passed, "checks": checks, "bytes": response.bytes, "seconds": response.seconds }),
         )?;
     } else {
-        for check in &found.checks {
-            let word = if check.ok { "ok" } else { "NO" };
-            output::line(format!("{:<8} {word}  {}", check.name, check.message).trim_end())?;
+        for check in &response.checks {
+            let label = if check.ok { "ok" } else { "NO" };
+            output::line(format!("{:<8} {label}  {}", check.name, check.message).trim_end())?;
         }
         output::line(format!(
             "about {} of keys and values, {} s or more",
-            table::size(found.bytes),
-            found.seconds
+            table::format_bytes(response.bytes),
+            response.seconds
         ))?;
     }
-    if good { Ok(()) } else { Err(exit::told_no()) }
+    if all_passed { Ok(()) } else { Err(exit::silent_failure()) }
 }
 
-fn shown(check: &Check) -> serde_json::Value {
+fn check_json(check: &PreflightCheck) -> serde_json::Value {
     let failure = check.failure.as_ref();
     json!({
         "name": check.name,
@@ -138,33 +140,39 @@ fn shown(check: &Check) -> serde_json::Value {
 }
 
 /// Starts a migration.
-pub async fn start(common: &Common, asker: &Asker, args: StartArgs) -> Result<()> {
-    let (target, options) = args.goal.split();
+pub async fn start(common: &GlobalArgs, client: &MigrationClient, args: StartArgs) -> Result<()> {
+    let (target, options) = args.job.into_target_and_options();
     let request = StartRequest {
-        request_id: asker.request_id(),
+        request_id: client.request_id(),
         target: Some(target),
         options: Some(options),
         skip_preflight: args.skip_preflight,
     };
-    let call = |mut grpc: super::ask::Grpc| {
+    let call = |mut grpc: super::client::MigrationGrpc| {
         let request = request.clone();
         async move { grpc.start(request).await }
     };
-    let answer = accepted(asker.ask(call).await?)?;
-    started(common, asker, &answer, args.wait).await
+    let response = ensure_accepted(client.call_leader(call).await?)?;
+    report_started(common, client, &response, args.wait).await
 }
 
 /// Says that a migration has begun, and follows it if that was asked for.
-pub async fn started(common: &Common, asker: &Asker, answer: &ChangeResponse, wait: bool) -> Result<()> {
+pub async fn report_started(
+    common: &GlobalArgs,
+    client: &MigrationClient,
+    response: &ChangeResponse,
+    wait: bool,
+) -> Result<()> {
     if wait {
-        output::note(format_args!("migration {} started", answer.id));
-        return watch::follow(common, asker, answer.id).await;
+        output::stderr_line(format_args!("migration {} started", response.id));
+        return watch::follow(common, client, response.id).await;
     }
-    match &answer.record {
-        Some(record) if common.json => output::json(&show::json(record, &[])),
-        _ if common.json => output::json(&json!({ "id": answer.id })),
-        _ => {
-            output::line(format!("migration {} started; follow it with flotilla migration watch", answer.id))
-        }
+    match &response.job {
+        Some(job) if common.json => output::json(&show::json(job, &[])),
+        _ if common.json => output::json(&json!({ "id": response.id })),
+        _ => output::line(format!(
+            "migration {} started; follow it with flotilla migration watch",
+            response.id
+        )),
     }
 }

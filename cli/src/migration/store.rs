@@ -9,10 +9,10 @@ use flotilla_objstore::{Credentials, MigrationStore, ServerOptions};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use super::reach;
-use crate::Common;
+use super::target;
+use crate::GlobalArgs;
 use crate::node::log;
-use crate::stop::Signals;
+use crate::stop::ShutdownSignals;
 use crate::{duration, output};
 
 /// Arguments of `flotilla migration-store`.
@@ -31,7 +31,7 @@ pub struct StoreArgs {
     listen: SocketAddr,
     /// How long a URL that is handed out may be used
     #[arg(long, default_value = "15m", value_parser = duration::parse)]
-    url_life: Duration,
+    url_ttl: Duration,
     /// A file with the credentials (mode 0600, lines of NAME=value)
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
@@ -41,12 +41,12 @@ pub struct StoreArgs {
 }
 
 /// Serves until asked to stop.
-pub async fn run(common: &Common, args: StoreArgs) -> Result<()> {
-    log::start(args.log_json)?;
+pub async fn run(common: &GlobalArgs, args: StoreArgs) -> Result<()> {
+    log::init(args.log_json)?;
     let credentials =
-        Credentials::load(args.credentials_file.as_deref()).map_err(|error| reach::failed(&error))?;
-    let options = ServerOptions { url_life: args.url_life, ..ServerOptions::new(args.bucket) };
-    let store = MigrationStore::new(&options, &credentials).map_err(|error| reach::failed(&error))?;
+        Credentials::load(args.credentials_file.as_deref()).map_err(|error| target::to_exit_error(&error))?;
+    let options = ServerOptions { url_ttl: args.url_ttl, ..ServerOptions::new(args.bucket) };
+    let store = MigrationStore::new(&options, &credentials).map_err(|error| target::to_exit_error(&error))?;
     let listener =
         TcpListener::bind(args.listen).await.with_context(|| format!("cannot listen on {}", args.listen))?;
     let address = listener.local_addr()?;
@@ -57,7 +57,7 @@ pub async fn run(common: &Common, args: StoreArgs) -> Result<()> {
             "migration store on http://{address}; flotilla migration start http://{address}"
         ))?;
     }
-    let mut signals = Signals::listen()?;
+    let mut signals = ShutdownSignals::listen()?;
     let stop = CancellationToken::new();
     let stopping = stop.clone();
     tokio::spawn(async move {

@@ -2,11 +2,11 @@
 
 use anyhow::Result;
 use flotilla_dump::MANIFEST_NAME;
-use flotilla_objstore::{ObjstoreError, Verified, VerifyEvents};
+use flotilla_objstore::{ObjstoreError, VerifyEvents, VerifyReport};
 use serde_json::{Value, json};
 
-use super::reach::{self, ReachArgs};
-use crate::Common;
+use super::target::{self, TargetArgs};
+use crate::GlobalArgs;
 use crate::progress::Progress;
 use crate::{exit, output, table};
 
@@ -15,61 +15,61 @@ use crate::{exit, output, table};
 pub struct VerifyArgs {
     /// The target.
     #[command(flatten)]
-    reach: ReachArgs,
+    target: TargetArgs,
     /// Read every byte: blocks, digests, counts and the checksum over all rows. Without it, lengths and ETags are compared
     #[arg(long)]
     deep: bool,
 }
 
 /// Shows how far the reading is.
-struct Shown(std::sync::Mutex<Progress>);
+struct VerifyProgress(std::sync::Mutex<Progress>);
 
-impl Shown {
-    fn with(&self, show: impl FnOnce(&Progress)) {
+impl VerifyProgress {
+    fn with(&self, update: impl FnOnce(&Progress)) {
         // A thread that panicked while showing progress has spoilt nothing but the picture.
-        show(&self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
+        update(&self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
     }
 }
 
-impl VerifyEvents for Shown {
-    fn read(&self, bytes: u64) {
+impl VerifyEvents for VerifyProgress {
+    fn bytes_verified(&self, bytes: u64) {
         self.with(|progress| progress.advance(bytes));
     }
 }
 
 /// Looks, and says what was found.
-pub async fn run(common: &Common, args: VerifyArgs) -> Result<()> {
-    let target = reach::open(&args.reach)?;
-    let shown = Shown(Progress::bytes(None).into());
+pub async fn run(common: &GlobalArgs, args: VerifyArgs) -> Result<()> {
+    let target = target::open(&args.target)?;
+    let progress = VerifyProgress(Progress::bytes(None).into());
     let verified =
-        target.verify(args.deep, &shown).await.map_err(|error| missing(&args.reach.url, &error))?;
-    drop(shown);
+        target.verify(args.deep, &progress).await.map_err(|error| explain_error(&args.target.url, &error))?;
+    drop(progress);
     if common.json {
         output::json(&as_json(&verified))?
     } else {
         output::raw(&[as_text(&verified).as_bytes()])?
     }
-    if verified.wrong.is_empty() { Ok(()) } else { Err(exit::told_no()) }
+    if verified.damaged.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
 }
 
-fn missing(url: &str, error: &ObjstoreError) -> anyhow::Error {
+fn explain_error(url: &str, error: &ObjstoreError) -> anyhow::Error {
     match error {
         ObjstoreError::NotFound { key } if key == MANIFEST_NAME => {
-            let why = "there was never a dump, or the migration did not end";
-            exit::no(format!("{url}: no {MANIFEST_NAME} here, so this is no whole dump: {why}"))
+            let reason = "there was never a dump, or the migration did not end";
+            exit::failure(format!("{url}: no {MANIFEST_NAME} here, so this is no whole dump: {reason}"))
         }
-        other => reach::failed(other),
+        other => target::to_exit_error(other),
     }
 }
 
-fn as_json(verified: &Verified) -> Value {
-    let Verified { manifest, wrong, sums } = verified;
-    let wrong: Vec<Value> = wrong
+fn as_json(verified: &VerifyReport) -> Value {
+    let VerifyReport { manifest, damaged, sums } = verified;
+    let damaged: Vec<Value> = damaged
         .iter()
         .map(|(key, error)| json!({ "file": key, "code": error.code(), "message": error.to_string() }))
         .collect();
     json!({
-        "whole": wrong.is_empty(),
+        "whole": damaged.is_empty(),
         "deep": sums.is_some(),
         "cluster": manifest.cluster,
         "migration": manifest.migration,
@@ -81,12 +81,12 @@ fn as_json(verified: &Verified) -> Value {
         "bytes": manifest.bytes,
         "raw_bytes": manifest.raw_bytes,
         "sums": manifest.sums,
-        "wrong": wrong,
+        "wrong": damaged,
     })
 }
 
-fn as_text(verified: &Verified) -> String {
-    let Verified { manifest, wrong, sums } = verified;
+fn as_text(verified: &VerifyReport) -> String {
+    let VerifyReport { manifest, damaged, sums } = verified;
     let mut text = format!(
         "dump of cluster {}, migration {} (attempt {}), configuration {}, {} shards\n",
         manifest.cluster, manifest.migration, manifest.attempt, manifest.config, manifest.shards
@@ -94,22 +94,22 @@ fn as_text(verified: &Verified) -> String {
     text += &format!(
         "  {} files, {} ({} of rows): {} keys, {} sessions, checksum {}\n",
         manifest.files.len(),
-        table::size(manifest.bytes),
-        table::size(manifest.raw_bytes),
+        table::format_bytes(manifest.bytes),
+        table::format_bytes(manifest.raw_bytes),
         manifest.sums.data.rows,
         manifest.sums.sessions.rows,
         manifest.sums.data.checksum,
     );
-    let looked = if sums.is_some() {
+    let method = if sums.is_some() {
         "every byte was read"
     } else {
         "lengths and ETags were compared; --deep reads every byte"
     };
-    for (_, error) in wrong {
+    for (_, error) in damaged {
         text += &format!("  damaged: {error}\n");
     }
-    match wrong.len() {
-        0 => text + &format!("whole: {looked}\n"),
-        count => text + &format!("NOT whole: {count} of {} files damaged; {looked}\n", manifest.files.len()),
+    match damaged.len() {
+        0 => text + &format!("whole: {method}\n"),
+        count => text + &format!("NOT whole: {count} of {} files damaged; {method}\n", manifest.files.len()),
     }
 }

@@ -3,160 +3,168 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flotilla_proto::migration_v1::{Record, State, WatchRequest, WatchResponse, WorkResponse};
+use flotilla_proto::migration_v1::{GetWorkerStatusResponse, Job, JobState, WatchRequest, WatchResponse};
 
-use super::ask::Asker;
+use super::client::MigrationClient;
 use super::{get, show};
-use crate::Common;
+use crate::GlobalArgs;
 use crate::progress::Progress;
 use crate::{exit, output, table};
 
 /// Between two nodes that are asked to tell.
-const PAUSE: Duration = Duration::from_millis(300);
+const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 /// How long a stream may be silent: nodes speak twice a second.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the next thing to be tidied up. What a dead node or a store that is gone owes may stay for ever.
-const TIDYING_MAX: Duration = Duration::from_secs(15);
+const CLEANUP_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Follows one migration until it is over and tidied up, as far as that goes now. With `--json` a line for each change.
-pub async fn follow(common: &Common, asker: &Asker, id: u64) -> Result<()> {
-    let Some(first) = get(asker, id).await?.record else {
-        return Err(exit::no(if id == 0 {
+pub async fn follow(common: &GlobalArgs, client: &MigrationClient, id: u64) -> Result<()> {
+    let Some(first) = get(client, id).await?.job else {
+        return Err(exit::failure(if id == 0 {
             "no migration yet".to_owned()
         } else {
             format!("there is no migration {id}")
         }));
     };
-    let mut telling = Telling { json: common.json, ..Telling::default() };
+    let mut printer = ProgressPrinter { json: common.json, ..ProgressPrinter::default() };
     let id = first.id;
-    telling.tell(&first, &[])?;
-    let mut turn = 0usize;
+    printer.update(&first, &[])?;
+    let mut attempt = 0usize;
     let mut last = first;
-    while telling.goes_on(&last) {
-        let address = &common.endpoints.0[turn % common.endpoints.0.len()];
-        turn = turn.wrapping_add(1);
-        if let Some(newest) = listen(asker, address, id, &mut telling).await? {
+    while printer.should_continue(&last) {
+        let address = &common.endpoints.0[attempt % common.endpoints.0.len()];
+        attempt = attempt.wrapping_add(1);
+        if let Some(newest) = watch_node(client, address, id, &mut printer).await? {
             last = newest;
         }
-        if telling.goes_on(&last) {
-            tokio::time::sleep(PAUSE).await;
+        if printer.should_continue(&last) {
+            tokio::time::sleep(RECONNECT_DELAY).await;
             // Whoever was followed may have gone; if nobody answers any more, this says so.
-            last = get(asker, id)
+            last = get(client, id)
                 .await?
-                .record
-                .ok_or_else(|| exit::no(format!("migration {id} was forgotten")))?;
-            telling.tell(&last, &[])?;
+                .job
+                .ok_or_else(|| exit::failure(format!("migration {id} was forgotten")))?;
+            printer.update(&last, &[])?;
         }
     }
-    drop(telling);
-    ended(common, &last)
+    drop(printer);
+    report_result(common, &last)
 }
 
 /// Listens to one node as long as it speaks.
-async fn listen(asker: &Asker, address: &str, id: u64, telling: &mut Telling) -> Result<Option<Record>> {
-    let Ok(mut grpc) = asker.grpc(address) else { return Ok(None) };
-    let opened = tokio::time::timeout(SILENCE_MAX, grpc.watch(WatchRequest { id })).await;
+async fn watch_node(
+    client: &MigrationClient,
+    address: &str,
+    id: u64,
+    printer: &mut ProgressPrinter,
+) -> Result<Option<Job>> {
+    let Ok(mut grpc) = client.grpc(address) else { return Ok(None) };
+    let opened = tokio::time::timeout(STREAM_IDLE_TIMEOUT, grpc.watch(WatchRequest { id })).await;
     let Ok(Ok(stream)) = opened else { return Ok(None) };
     let mut stream = stream.into_inner();
     let mut last = None;
-    while let Ok(Ok(Some(WatchResponse { record: Some(record), work }))) =
-        tokio::time::timeout(SILENCE_MAX, stream.message()).await
+    while let Ok(Ok(Some(WatchResponse { job: Some(job), workers }))) =
+        tokio::time::timeout(STREAM_IDLE_TIMEOUT, stream.message()).await
     {
-        telling.tell(&record, &work)?;
-        if !telling.goes_on(last.insert(record)) {
+        printer.update(&job, &workers)?;
+        if !printer.should_continue(last.insert(job)) {
             break;
         }
     }
     Ok(last)
 }
 
-fn ended(common: &Common, record: &Record) -> Result<()> {
+fn report_result(common: &GlobalArgs, job: &Job) -> Result<()> {
     if !common.json {
-        output::raw(&[show::text(record, &[]).as_bytes()])?;
+        output::raw(&[show::text(job, &[]).as_bytes()])?;
     }
-    if record.state() == State::Done { Ok(()) } else { Err(exit::told_no()) }
+    if job.state() == JobState::Done { Ok(()) } else { Err(exit::silent_failure()) }
 }
 
 #[derive(Default)]
-struct Telling {
+struct ProgressPrinter {
     json: bool,
     bar: Option<Progress>,
-    last: Option<Record>,
+    last: Option<Job>,
     /// The state that was last said aloud.
-    said: Option<State>,
+    printed_state: Option<JobState>,
     /// When bytes of the present state were first seen, and how many there were.
-    began: Option<(State, Instant, u64)>,
+    rate_baseline: Option<(JobState, Instant, u64)>,
     /// How many things were to be tidied up, and since when.
-    tidying: Option<(usize, Instant)>,
+    cleanup_pending: Option<(usize, Instant)>,
 }
 
-impl Telling {
+impl ProgressPrinter {
     /// Whether more is to be waited for. Thaws always are: the owner sees to their end.
-    fn goes_on(&mut self, record: &Record) -> bool {
-        if !record.state().is_terminal() || record.holds_freeze() {
+    fn should_continue(&mut self, job: &Job) -> bool {
+        if !job.state().is_terminal() || job.holds_freeze() {
             return true;
         }
-        let owed = record.compensations.len();
-        self.tidying.take_if(|(before, _)| *before != owed);
-        owed > 0 && self.tidying.get_or_insert((owed, Instant::now())).1.elapsed() < TIDYING_MAX
+        let pending = job.compensations.len();
+        self.cleanup_pending.take_if(|(before, _)| *before != pending);
+        pending > 0
+            && self.cleanup_pending.get_or_insert((pending, Instant::now())).1.elapsed()
+                < CLEANUP_STALL_TIMEOUT
     }
 
-    fn tell(&mut self, record: &Record, work: &[WorkResponse]) -> Result<()> {
-        let stale = self.last.as_ref().is_some_and(|last| last.revision > record.revision);
+    fn update(&mut self, job: &Job, workers: &[GetWorkerStatusResponse]) -> Result<()> {
+        let stale = self.last.as_ref().is_some_and(|last| last.revision > job.revision);
         if stale {
             return Ok(());
         }
-        let news = self.last.as_ref() != Some(record);
-        self.last = Some(record.clone());
+        let changed = self.last.as_ref() != Some(job);
+        self.last = Some(job.clone());
         if self.json {
-            return if news { output::json(&show::json(record, work)) } else { Ok(()) };
+            return if changed { output::json(&show::json(job, workers)) } else { Ok(()) };
         }
-        let line = self.line(record, work);
-        let bar = self.bar.get_or_insert_with(Progress::steps);
+        let line = self.format_line(job, workers);
+        let bar = self.bar.get_or_insert_with(Progress::spinner);
         // Where nobody looks on, a line for each state is enough.
-        if self.said.replace(record.state()) == Some(record.state()) {
-            bar.label(line);
+        if self.printed_state.replace(job.state()) == Some(job.state()) {
+            bar.set_label(line);
         } else {
-            bar.say(line);
+            bar.set_status(line);
         }
         Ok(())
     }
 
-    fn line(&mut self, record: &Record, work: &[WorkResponse]) -> String {
-        let totals = record.totals();
-        let state = record.state();
-        let (done, of) = match state {
-            State::Dump => (totals.bytes_dumped, totals.bytes_planned),
-            State::Upload => (totals.bytes_uploaded, totals.bytes_files),
+    fn format_line(&mut self, job: &Job, workers: &[GetWorkerStatusResponse]) -> String {
+        let totals = job.totals();
+        let state = job.state();
+        let (done, total) = match state {
+            JobState::Dump => (totals.bytes_dumped, totals.bytes_planned),
+            JobState::Upload => (totals.bytes_uploaded, totals.bytes_files),
             _ => {
-                let owed = record.compensations.len();
-                let tidying = if owed > 0 { format!(", {owed} things to tidy up") } else { String::new() };
-                return format!("{:>3} %  {state}{tidying}", record.progress);
+                let pending = job.compensations.len();
+                let cleanup =
+                    if pending > 0 { format!(", {pending} things to tidy up") } else { String::new() };
+                return format!("{:>3} %  {state}{cleanup}", job.progress);
             }
         };
-        let filled = (record.progress as usize * BAR_WIDTH / 100).min(BAR_WIDTH);
+        let filled = (job.progress as usize * BAR_WIDTH / 100).min(BAR_WIDTH);
         let bar = format!("{}{}", "#".repeat(filled), "-".repeat(BAR_WIDTH - filled));
-        let (speed, eta) = self.speed(state, done, of);
-        let retries: u64 = work.iter().map(|node| node.part_retries).sum();
+        let (speed, eta) = self.rate_and_eta(state, done, total);
+        let retries: u64 = workers.iter().map(|node| node.part_retries).sum();
         let retries = if retries > 0 { format!("  {retries} retries") } else { String::new() };
-        let (done, of) = (table::size(done), table::size(of));
+        let (done, total) = (table::format_bytes(done), table::format_bytes(total));
         format!(
-            "[{bar}] {:>3} %  {state}  {done}/{of}  {}/s  eta {eta}{retries}",
-            record.progress,
-            table::size(speed)
+            "[{bar}] {:>3} %  {state}  {done}/{total}  {}/s  eta {eta}{retries}",
+            job.progress,
+            table::format_bytes(speed)
         )
     }
 
     /// Bytes per second since the state began, and the time that is left at that speed.
-    fn speed(&mut self, state: State, done: u64, of: u64) -> (u64, String) {
+    fn rate_and_eta(&mut self, state: JobState, done: u64, total: u64) -> (u64, String) {
         let fresh = (state, Instant::now(), done);
-        let (_, since, from) = *match &mut self.began {
-            Some(began) if began.0 == state => began,
-            began => began.insert(fresh),
+        let (_, since, from) = *match &mut self.rate_baseline {
+            Some(baseline) if baseline.0 == state => baseline,
+            baseline => baseline.insert(fresh),
         };
         let speed = (done.saturating_sub(from) as f64 / since.elapsed().as_secs_f64().max(0.1)) as u64;
-        let left = of.saturating_sub(done).checked_div(speed);
-        (speed, left.map_or("?".to_owned(), |seconds| format!("{seconds} s")))
+        let remaining_seconds = total.saturating_sub(done).checked_div(speed);
+        (speed, remaining_seconds.map_or("?".to_owned(), |seconds| format!("{seconds} s")))
     }
 }
 

@@ -8,16 +8,16 @@ use tracing_subscriber::EnvFilter;
 use crate::exit;
 
 /// The environment variable that filters the log.
-const VARIABLE: &str = "FLOTILLA_LOG";
+const FILTER_ENV_VAR: &str = "FLOTILLA_LOG";
 /// Without it: everything from info on; openraft warns of each attempt to reach a peer that is down.
-const FILTER: &str = "info,openraft=error";
+const DEFAULT_FILTER: &str = "info,openraft=error";
 
 /// Starts logging.
-pub fn start(json: bool) -> Result<()> {
-    let filter = std::env::var(VARIABLE).ok().filter(|text| !text.is_empty());
-    let filter = EnvFilter::try_new(filter.as_deref().unwrap_or(FILTER)).map_err(|error| {
-        exit::misuse(format!(
-            "{VARIABLE} makes no sense: {error}; write a level, or info,flotilla_node=debug"
+pub fn init(json: bool) -> Result<()> {
+    let filter = std::env::var(FILTER_ENV_VAR).ok().filter(|text| !text.is_empty());
+    let filter = EnvFilter::try_new(filter.as_deref().unwrap_or(DEFAULT_FILTER)).map_err(|error| {
+        exit::usage_error(format!(
+            "{FILTER_ENV_VAR} makes no sense: {error}; write a level, or info,flotilla_node=debug"
         ))
     })?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);

@@ -11,11 +11,11 @@ use flotilla_env::Environment;
 use flotilla_node::{Node, NodeError};
 use serde_json::json;
 
-use crate::{exit, output, stop::Signals};
+use crate::{exit, output, stop::ShutdownSignals};
 
 pub use settings::SettingFlags;
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
 Every flag can also come from the environment variable named beside it or from the file that --settings names; a flag wins over
 the environment, which wins over the file. In the file:
 
@@ -36,7 +36,7 @@ politely; a second one, at once. FLOTILLA_LOG filters the log, which goes to std
 
 /// What `node` takes.
 #[derive(clap::Args, Debug)]
-#[command(after_help = AFTER)]
+#[command(after_help = AFTER_HELP)]
 pub struct NodeArgs {
     /// This node's id, from 1, unique in the cluster
     #[arg(long, env = "FLOTILLA_NODE", value_name = "N")]
@@ -94,18 +94,18 @@ impl NodeArgs {
 pub async fn run(args: NodeArgs) -> Result<()> {
     let log_json = args.log_json;
     let options = settings::options(args)?;
-    log::start(log_json)?;
+    log::init(log_json)?;
     let id = options.node;
-    let mut signals = Signals::listen()?;
+    let mut signals = ShutdownSignals::listen()?;
     let starting = Box::pin(Node::start(options, Environment::real()));
     let node = tokio::select! {
-        node = starting => node.map_err(|error| not_started(id.get(), error))?,
-        signal = signals.next() => return Err(exit::no(format!("{signal} came while node {id} was starting"))),
+        node = starting => node.map_err(|error| startup_error(id.get(), error))?,
+        signal = signals.next() => return Err(exit::failure(format!("{signal} came while node {id} was starting"))),
     };
     output::line(json!({ "node": id, "address": node.address().to_string(), "pid": std::process::id() }))?;
-    let ended = tokio::select! {
-        ended = node.stopped() => match ended.with_context(|| format!("node {id} stopped")) {
-            Ok(()) => Err(exit::no(format!("node {id} stopped by itself"))),
+    let result = tokio::select! {
+        result = node.stopped() => match result.with_context(|| format!("node {id} stopped")) {
+            Ok(()) => Err(exit::failure(format!("node {id} stopped by itself"))),
             Err(error) => Err(error),
         },
         signal = signals.next() => {
@@ -115,14 +115,14 @@ pub async fn run(args: NodeArgs) -> Result<()> {
     };
     // Also after an end of its own: the process must not end with its databases open.
     tokio::select! {
-        () = node.stop() => ended,
-        signal = signals.next() => Err(exit::no(format!("a second {signal}: node {id} stops at once"))),
+        () = node.stop() => result,
+        signal = signals.next() => Err(exit::failure(format!("a second {signal}: node {id} stops at once"))),
     }
 }
 
-fn not_started(id: u64, error: NodeError) -> anyhow::Error {
+fn startup_error(id: u64, error: NodeError) -> anyhow::Error {
     match error {
-        NodeError::Options(error) => exit::misuse(format!("node {id} does not start: {error}")),
+        NodeError::Options(error) => exit::usage_error(format!("node {id} does not start: {error}")),
         error => anyhow::Error::new(error).context(format!("node {id} does not start")),
     }
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use flotilla_node::{NodeOptions, Settings};
+use flotilla_node::{NodeOptions, NodeSettings};
 use flotilla_types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
@@ -100,26 +100,26 @@ pub fn options(args: NodeArgs) -> Result<NodeOptions> {
         Some(path) => read(path)?,
         None => SettingsFile::default(),
     };
-    let settings = merged(file.settings, &args.settings, args.file.as_deref())?;
+    let settings = merge_settings(file.settings, &args.settings, args.file.as_deref())?;
     let controllers = if args.controllers.is_empty() { file.controllers } else { args.controllers };
-    let cluster = need(args.cluster.or(file.cluster), "the cluster id", "cluster")?;
+    let cluster = require(args.cluster.or(file.cluster), "the cluster id", "cluster")?;
     let options = NodeOptions {
-        node: NodeId(need(args.node.or(file.node), "the node id", "node")?),
-        cluster: cluster.parse::<ClusterId>().map_err(|error| exit::misuse(error.to_string()))?,
-        dir: need(args.dir.or(file.dir), "the data directory", "dir")?,
-        listen: need(args.listen.or(file.listen), "the address to listen on", "listen")?,
+        node: NodeId(require(args.node.or(file.node), "the node id", "node")?),
+        cluster: cluster.parse::<ClusterId>().map_err(|error| exit::usage_error(error.to_string()))?,
+        dir: require(args.dir.or(file.dir), "the data directory", "dir")?,
+        listen: require(args.listen.or(file.listen), "the address to listen on", "listen")?,
         advertise: args.advertise.or(file.advertise),
         http: args.http.or(file.http),
-        controllers: controllers.iter().map(|text| controller(text)).collect::<Result<_>>()?,
+        controllers: controllers.iter().map(|text| parse_controller(text)).collect::<Result<_>>()?,
         bootstrap: args.bootstrap,
         shards: args.shards.or(file.shards).unwrap_or(SHARDS_DEFAULT),
         zone: args.zone.or(file.zone).unwrap_or_default(),
         settings,
     };
     if let Some(address) = &options.advertise {
-        endpoints::check(address).map_err(|why| exit::misuse(format!("advertise: {why}")))?;
+        endpoints::validate(address).map_err(|reason| exit::usage_error(format!("advertise: {reason}")))?;
     }
-    options.validate().map_err(|error| exit::misuse(error.to_string()))?;
+    options.validate().map_err(|error| exit::usage_error(error.to_string()))?;
     Ok(options)
 }
 
@@ -128,35 +128,37 @@ fn read(path: &Path) -> Result<SettingsFile> {
     let text =
         std::fs::read_to_string(path).with_context(|| format!("cannot read the settings file {name}"))?;
     toml::from_str(&text)
-        .map_err(|error| exit::misuse(format!("settings file {name}: {}", error.to_string().trim())))
+        .map_err(|error| exit::usage_error(format!("settings file {name}: {}", error.to_string().trim())))
 }
 
 /// The file's settings, with those of flags and environment on top.
-fn merged(mut table: Table, flags: &SettingFlags, file: Option<&Path>) -> Result<Settings> {
-    let flags =
-        Table::try_from(flags).map_err(|error| exit::misuse(format!("a setting is too large: {error}")))?;
+fn merge_settings(mut table: Table, flags: &SettingFlags, file: Option<&Path>) -> Result<NodeSettings> {
+    let flags = Table::try_from(flags)
+        .map_err(|error| exit::usage_error(format!("a setting is too large: {error}")))?;
     table.extend(flags);
     Value::Table(table).try_into().map_err(|error: toml::de::Error| {
         let name = file.map(|path| format!("settings file {}, ", path.display())).unwrap_or_default();
-        exit::misuse(format!("{name}[settings]: {}", error.to_string().trim()))
+        exit::usage_error(format!("{name}[settings]: {}", error.to_string().trim()))
     })
 }
 
-fn need<T>(value: Option<T>, what: &str, name: &str) -> Result<T> {
+fn require<T>(value: Option<T>, description: &str, name: &str) -> Result<T> {
     value.ok_or_else(|| {
         let variable = format!("FLOTILLA_{}", name.to_uppercase());
-        exit::misuse(format!(
-            "{what} is missing: give --{name}, {variable}, or {name} in the file of --settings"
+        exit::usage_error(format!(
+            "{description} is missing: give --{name}, {variable}, or {name} in the file of --settings"
         ))
     })
 }
 
-fn controller(text: &str) -> Result<(NodeId, String)> {
-    let wrong = |why: &str| {
-        exit::misuse(format!("controllers: {text:?} is not N=HOST:PORT, as in 1=10.0.0.1:7101: {why}"))
+fn parse_controller(text: &str) -> Result<(NodeId, String)> {
+    let invalid = |reason: &str| {
+        exit::usage_error(format!(
+            "controllers: {text:?} is not N=HOST:PORT, as in 1=10.0.0.1:7101: {reason}"
+        ))
     };
-    let (node, address) = text.trim().split_once('=').ok_or_else(|| wrong("the = is missing"))?;
-    let node = node.parse::<NodeId>().map_err(|_| wrong("the node is no number"))?;
-    endpoints::check(address).map_err(|why| wrong(&why))?;
+    let (node, address) = text.trim().split_once('=').ok_or_else(|| invalid("the = is missing"))?;
+    let node = node.parse::<NodeId>().map_err(|_| invalid("the node is no number"))?;
+    endpoints::validate(address).map_err(|reason| invalid(&reason))?;
     Ok((node, address.to_owned()))
 }

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_node::BEHIND_MAX;
+use flotilla_node::READY_LAG_MAX;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
 use flotilla_proto::kv_v1::{ReplicaStatus, ShardPhase, ShardStatus};
 
-use crate::probe::View;
-use crate::table::ranges;
+use crate::probe::ClusterView;
+use crate::table::format_ranges;
 
-/// The judgement on a [`View`].
+/// The judgement on a [`ClusterView`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Health {
     /// What is not well and why, a sentence each; empty: everything is well.
@@ -28,34 +28,38 @@ impl Health {
 }
 
 /// The groups that the directory holds and that are not gone.
-pub fn groups(view: &View) -> impl Iterator<Item = &GroupRecord> {
-    view.directory.groups.iter().filter(|group| group.state() != GroupState::TornDown)
+pub fn active_groups(view: &ClusterView) -> impl Iterator<Item = &GroupRecord> {
+    view.registry.groups.iter().filter(|group| group.state() != GroupState::TornDown)
 }
 
 /// A group's shards as its leader knows them.
-pub fn shards(view: &View, gid: u64) -> &[ShardStatus] {
+pub fn leader_shards(view: &ClusterView, gid: u64) -> &[ShardStatus] {
     let group = view.leader(gid).and_then(|(_, replica)| replica.group.as_ref());
     group.map_or(&[], |group| &group.shards)
 }
 
 /// Judges.
-pub fn judge(view: &View) -> Health {
+pub fn assess(view: &ClusterView) -> Health {
     let mut health = Health::default();
-    judge_nodes(view, &mut health);
-    judge_controller(view, &mut health);
-    for group in groups(view) {
-        judge_group(view, group, &mut health);
+    check_nodes(view, &mut health);
+    check_controller(view, &mut health);
+    for group in active_groups(view) {
+        check_group(view, group, &mut health);
     }
-    judge_shards(view, &mut health);
+    check_shards(view, &mut health);
     health
 }
 
-fn judge_nodes(view: &View, health: &mut Health) {
-    for seen in &view.nodes {
-        let (Err(why), node) = (&seen.status, seen.node) else { continue };
+fn check_nodes(view: &ClusterView, health: &mut Health) {
+    for probed in &view.nodes {
+        let (Err(reason), node) = (&probed.status, probed.node) else { continue };
         let name = if node == 0 { "a node".to_owned() } else { format!("node {node}") };
-        let problem = format!("{name} ({}) is unreachable: {why}", seen.address);
-        match view.directory.node(node).filter(|_| !groups(view).any(|group| group.is_on(node))) {
+        let problem = format!("{name} ({}) is unreachable: {reason}", probed.address);
+        match view
+            .registry
+            .node(node)
+            .filter(|_| !active_groups(view).any(|group| group.has_replica_on(node)))
+        {
             Some(empty) if empty.drained => {}
             Some(_) => health.problems.push(format!(
                 "{problem}; it hosts nothing, and if it is gone for good: flotilla ctl drain {node}"
@@ -65,50 +69,54 @@ fn judge_nodes(view: &View, health: &mut Health) {
     }
 }
 
-fn judge_controller(view: &View, health: &mut Health) {
+fn check_controller(view: &ClusterView, health: &mut Health) {
     if view.config.is_none() {
         health.problems.push("no replica of the controller answers, so shards cannot be judged".to_owned());
     }
 }
 
-fn judge_group(view: &View, group: &GroupRecord, health: &mut Health) {
+fn check_group(view: &ClusterView, group: &GroupRecord, health: &mut Health) {
     let name = group_name(group.gid);
     let reachable: BTreeSet<u64> =
-        view.nodes.iter().filter(|seen| seen.status.is_ok()).map(|seen| seen.node).collect();
-    let away = group.replicas.iter().filter(|replica| !reachable.contains(&replica.node)).count();
+        view.nodes.iter().filter(|probed| probed.status.is_ok()).map(|probed| probed.node).collect();
+    let unreachable = group.replicas.iter().filter(|replica| !reachable.contains(&replica.node)).count();
     if view.leader(group.gid).is_none() {
-        let of = group.replicas.len();
-        health.problems.push(match away {
+        let total = group.replicas.len();
+        health.problems.push(match unreachable {
             0 => format!("{name} has no leader (an election?)"),
-            _ => format!("{name} has no leader: {away} of its {of} replicas are unreachable"),
+            _ => format!("{name} has no leader: {unreachable} of its {total} replicas are unreachable"),
         });
     }
     for replica in group.replicas.iter().filter(|replica| reachable.contains(&replica.node)) {
         let node = replica.node;
-        let here = view.replicas(group.gid).find(|(at, found)| *at == node && found.member == replica.member);
-        match here {
+        let reported = view
+            .replicas(group.gid)
+            .find(|(replica_node, status)| *replica_node == node && status.member == replica.member);
+        match reported {
             None => health.problems.push(format!("{name} has no replica on node {node} yet")),
-            Some((_, found)) if found.role == "stopped" || !found.problem.is_empty() => {
-                let why = if found.problem.is_empty() { "no reason given" } else { &found.problem };
-                health.problems.push(format!("{name} on node {node} ({}): {why}", found.role));
+            Some((_, status)) if status.role == "stopped" || !status.last_error.is_empty() => {
+                let reason =
+                    if status.last_error.is_empty() { "no reason given" } else { &status.last_error };
+                health.problems.push(format!("{name} on node {node} ({}): {reason}", status.role));
             }
-            Some((_, found)) => {
-                let lack = view.leader(group.gid).and_then(|(_, leader)| lack(found, leader));
-                health.problems.extend(lack.map(|lack| format!("{name} on node {node} {lack}")));
+            Some((_, status)) => {
+                let problem =
+                    view.leader(group.gid).and_then(|(_, leader)| replica_lag_problem(status, leader));
+                health.problems.extend(problem.map(|problem| format!("{name} on node {node} {problem}")));
             }
         }
     }
 }
 
 /// Why a replica could not stand in for another one just now: whoever restarts nodes one after the other must wait for it.
-fn lack(replica: &ReplicaStatus, leader: &ReplicaStatus) -> Option<String> {
+fn replica_lag_problem(replica: &ReplicaStatus, leader: &ReplicaStatus) -> Option<String> {
     let behind = leader.committed.saturating_sub(replica.applied);
     if replica.leader_node == 0 {
         Some("has not heard from its leader".to_owned())
     } else if replica.last_log.max(replica.applied) < leader.purged {
         Some("needs a snapshot".to_owned())
     } else {
-        (behind > BEHIND_MAX).then(|| format!("is {behind} entries behind"))
+        (behind > READY_LAG_MAX).then(|| format!("is {behind} entries behind"))
     }
 }
 
@@ -117,12 +125,12 @@ pub fn group_name(gid: u64) -> String {
     if gid == 0 { "the controller".to_owned() } else { format!("group {gid}") }
 }
 
-fn judge_shards(view: &View, health: &mut Health) {
+fn check_shards(view: &ClusterView, health: &mut Health) {
     let Some(config) = &view.config else { return };
     let mut served: BTreeMap<u32, u64> = BTreeMap::new();
     let mut sealed = BTreeSet::new();
-    for group in groups(view) {
-        for shard in shards(view, group.gid) {
+    for group in active_groups(view) {
+        for shard in leader_shards(view, group.gid) {
             match shard.phase() {
                 ShardPhase::Serving | ShardPhase::Gcing | ShardPhase::BePulling => {
                     served.insert(shard.shard, group.gid);
@@ -143,26 +151,26 @@ fn judge_shards(view: &View, health: &mut Health) {
             None => missing.entry(owner).or_default().push(shard),
         }
     }
-    health.problems.extend(missing.iter().map(|(owner, shards)| not_served(view, *owner, shards)));
+    health.problems.extend(missing.iter().map(|(owner, shards)| not_served_message(view, *owner, shards)));
 }
 
-fn not_served(view: &View, owner: u64, shards: &[u32]) -> String {
-    let which = match shards {
-        [one] => format!("shard {one} is not served"),
-        _ => format!("shards {} are not served", ranges(shards)),
+fn not_served_message(view: &ClusterView, owner: u64, shards: &[u32]) -> String {
+    let subject = match shards {
+        [shard] => format!("shard {shard} is not served"),
+        _ => format!("shards {} are not served", format_ranges(shards)),
     };
-    let why = match (owner, view.leader(owner)) {
+    let reason = match (owner, view.leader(owner)) {
         (0, _) => "no group has joined yet (flotilla ctl join GID=NODE,NODE,NODE)".to_owned(),
         (_, None) => format!("group {owner} owns them and has no leader"),
         _ => format!("group {owner} is still taking them over"),
     };
-    format!("{which}: {why}")
+    format!("{subject}: {reason}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::probe::Seen;
+    use crate::probe::ProbedNode;
     use flotilla_proto::ctrl_v1::{NodeRecord, Replica, ShardConfig};
     use flotilla_proto::kv_v1::{GetStatusResponse, GroupStatus};
 
@@ -177,34 +185,35 @@ mod tests {
     }
 
     /// One node; groups 1 and 2 with a replica each on it.
-    fn view(owners: Vec<u64>, replicas: Vec<ReplicaStatus>) -> View {
+    fn view(owners: Vec<u64>, replicas: Vec<ReplicaStatus>) -> ClusterView {
         let record = |gid| GroupRecord {
             gid,
             replicas: vec![Replica { node: 1, member: gid, disk: 0 }],
             ..GroupRecord::default()
         };
-        let mut view = View { config: Some(ShardConfig { num: 3, shards: owners }), ..View::default() };
-        view.directory.groups = vec![record(1), record(2)];
-        view.directory.nodes = vec![NodeRecord { node: 1, ..NodeRecord::default() }];
+        let mut view =
+            ClusterView { config: Some(ShardConfig { num: 3, shards: owners }), ..ClusterView::default() };
+        view.registry.groups = vec![record(1), record(2)];
+        view.registry.nodes = vec![NodeRecord { node: 1, ..NodeRecord::default() }];
         let status = GetStatusResponse { node: 1, replicas, ..GetStatusResponse::default() };
-        view.nodes = vec![Seen { node: 1, address: "a:1".into(), status: Ok(status) }];
+        view.nodes = vec![ProbedNode { node: 1, address: "a:1".into(), status: Ok(status) }];
         view
     }
 
     #[test]
-    fn a_moving_shard_is_well_while_its_old_owner_serves_it() {
-        let one = leader(1, vec![shard(0, ShardPhase::Serving), shard(1, ShardPhase::BePulling)]);
-        let two = leader(2, vec![shard(1, ShardPhase::Pulling)]);
-        let health = judge(&view(vec![1, 2], vec![one, two]));
+    fn moving_shard_is_healthy_while_source_serves_it() {
+        let first = leader(1, vec![shard(0, ShardPhase::Serving), shard(1, ShardPhase::BePulling)]);
+        let second = leader(2, vec![shard(1, ShardPhase::Pulling)]);
+        let health = assess(&view(vec![1, 2], vec![first, second]));
         assert_eq!(health.problems, Vec::<String>::new());
         assert_eq!(health.serving, BTreeMap::from([(1, vec![0, 1])]));
     }
 
     #[test]
-    fn a_shard_that_nobody_serves_is_named_with_the_reason() {
-        let one = leader(1, vec![shard(0, ShardPhase::Serving)]);
+    fn reports_unserved_shard_with_reason() {
+        let first = leader(1, vec![shard(0, ShardPhase::Serving)]);
         let follower = ReplicaStatus { role: "follower".into(), ..leader(2, vec![]) };
-        let health = judge(&view(vec![1, 2, 0], vec![one, follower]));
+        let health = assess(&view(vec![1, 2, 0], vec![first, follower]));
         let problems = health.problems.join("\n");
         assert!(problems.contains("group 2 has no leader"), "{problems}");
         assert!(problems.contains("shard 1 is not served: group 2 owns"), "{problems}");
@@ -212,16 +221,18 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_could_not_stand_in_for_another_is_not_well() {
+    fn lagging_replica_is_unhealthy() {
         let problems = |leader_node, applied| {
-            let led = leader(1, vec![shard(0, ShardPhase::Serving)]);
-            let led = ReplicaStatus { committed: 5000, applied: 5000, purged: 2000, ..led };
-            let mut view = view(vec![1], vec![led, leader(2, vec![])]);
-            view.directory.groups[0].replicas.push(Replica { node: 2, member: 9, disk: 0 });
-            let own = ReplicaStatus { gid: 1, member: 9, leader_node, applied, ..ReplicaStatus::default() };
-            let status = GetStatusResponse { node: 2, replicas: vec![own], ..GetStatusResponse::default() };
-            view.nodes.push(Seen { node: 2, address: "b:1".into(), status: Ok(status) });
-            judge(&view).problems.join("\n")
+            let leading = leader(1, vec![shard(0, ShardPhase::Serving)]);
+            let leading = ReplicaStatus { committed: 5000, applied: 5000, purged: 2000, ..leading };
+            let mut view = view(vec![1], vec![leading, leader(2, vec![])]);
+            view.registry.groups[0].replicas.push(Replica { node: 2, member: 9, disk: 0 });
+            let follower =
+                ReplicaStatus { gid: 1, member: 9, leader_node, applied, ..ReplicaStatus::default() };
+            let status =
+                GetStatusResponse { node: 2, replicas: vec![follower], ..GetStatusResponse::default() };
+            view.nodes.push(ProbedNode { node: 2, address: "b:1".into(), status: Ok(status) });
+            assess(&view).problems.join("\n")
         };
         assert_eq!(problems(1, 4000), "");
         assert_eq!(problems(1, 3999), "group 1 on node 2 is 1001 entries behind");
@@ -230,12 +241,12 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_node_and_a_missing_replica_are_named() {
+    fn reports_unreachable_node_and_missing_replica() {
         let mut down = view(vec![1], vec![leader(1, vec![shard(0, ShardPhase::Serving)])]);
-        let problems = judge(&down).problems.join("\n");
+        let problems = assess(&down).problems.join("\n");
         assert!(problems.contains("group 2 has no replica on node 1 yet"), "{problems}");
         down.nodes[0].status = Err("connection refused".into());
-        let problems = judge(&down).problems.join("\n");
+        let problems = assess(&down).problems.join("\n");
         assert!(problems.contains("node 1 (a:1) is unreachable: connection refused"), "{problems}");
         assert!(problems.contains("1 of its 1 replicas are unreachable"), "{problems}");
     }

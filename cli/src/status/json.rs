@@ -6,28 +6,28 @@ use flotilla_proto::kv_v1::{
 use serde_json::{Value, json};
 
 use super::health::Health;
-use super::moving::Moving;
+use super::moves::ActiveMove;
 use crate::ctl::show;
-use crate::probe::{Seen, View};
+use crate::probe::{ClusterView, ProbedNode};
 
 /// The whole view.
-pub fn view(view: &View, health: &Health, moving: &[Moving]) -> Value {
+pub fn render(render: &ClusterView, health: &Health, moving: &[ActiveMove]) -> Value {
     json!({
-        "cluster": view.cluster,
+        "cluster": render.cluster,
         "healthy": health.problems.is_empty(),
         "problems": health.problems,
-        "obstacles": view.care.as_ref().map(|care| &care.obstacles),
-        "config": view.config.as_ref().map(|config| show::config(config, &view.directory)),
-        "revision": view.directory.revision,
-        "groups": show::groups(&view.directory),
+        "obstacles": render.scheduler.as_ref().map(|scheduler| &scheduler.blockers),
+        "config": render.config.as_ref().map(|config| show::config_json(config, &render.registry)),
+        "revision": render.registry.revision,
+        "groups": show::groups_json(&render.registry),
         "serving": health.serving,
-        "moving": moving.iter().map(one_moving).collect::<Vec<_>>(),
-        "moved": super::history(view).iter().map(|(gid, one)| moved(*gid, one)).collect::<Vec<_>>(),
-        "nodes": view.nodes.iter().map(|seen| node(view, seen)).collect::<Vec<_>>(),
+        "moving": moving.iter().map(active_move).collect::<Vec<_>>(),
+        "moved": super::finished_moves(render).iter().map(|(gid, shard_move)| finished_move(*gid, shard_move)).collect::<Vec<_>>(),
+        "nodes": render.nodes.iter().map(|probed| node(render, probed)).collect::<Vec<_>>(),
     })
 }
 
-fn one_moving(moving: &Moving) -> Value {
+fn active_move(moving: &ActiveMove) -> Value {
     json!({
         "shard": moving.shard,
         "from": moving.from,
@@ -44,24 +44,26 @@ fn one_moving(moving: &Moving) -> Value {
     })
 }
 
-fn moved(gid: u64, one: &MoveProgress) -> Value {
-    let mut value = progress(one);
+fn finished_move(gid: u64, shard_move: &MoveProgress) -> Value {
+    let mut value = move_progress(shard_move);
     value["to"] = json!(gid);
     value
 }
 
-fn node(view: &View, seen: &Seen) -> Value {
-    let mut value = match &seen.status {
-        Ok(said) => said_by(said, &seen.address),
-        Err(why) => json!({ "node": seen.node, "address": seen.address, "reachable": false, "error": why }),
+fn node(view: &ClusterView, probed: &ProbedNode) -> Value {
+    let mut value = match &probed.status {
+        Ok(status) => node_status(status, &probed.address),
+        Err(reason) => {
+            json!({ "node": probed.node, "address": probed.address, "reachable": false, "error": reason })
+        }
     };
-    let heard = view.care.as_ref().and_then(|care| show::heard(care, seen.node));
-    value["health"] = json!(heard.map(|heard| &heard.health));
-    value["silent_ms"] = json!(heard.map(|heard| heard.silent_ms));
+    let liveness = view.scheduler.as_ref().and_then(|scheduler| show::node_liveness(scheduler, probed.node));
+    value["health"] = json!(liveness.map(|liveness| &liveness.health));
+    value["silent_ms"] = json!(liveness.map(|liveness| liveness.silent_ms));
     value
 }
 
-fn said_by(status: &GetStatusResponse, address: &str) -> Value {
+fn node_status(status: &GetStatusResponse, address: &str) -> Value {
     json!({
         "node": status.node,
         "address": if status.address.is_empty() { address } else { &status.address },
@@ -95,8 +97,8 @@ fn replica(status: &ReplicaStatus) -> Value {
         "storage_bytes": status.storage_bytes,
         "members": status.members.iter().map(member).collect::<Vec<_>>(),
         "group": status.group.as_ref().map(group),
-        "problem": status.problem,
-        "moves": status.moves.iter().map(progress).collect::<Vec<_>>(),
+        "problem": status.last_error,
+        "moves": status.moves.iter().map(move_progress).collect::<Vec<_>>(),
     })
 }
 
@@ -113,7 +115,7 @@ fn group(status: &GroupStatus) -> Value {
     json!({
         "config": status.config,
         "settled": status.settled,
-        "debts": status.debts,
+        "debts": status.pending_source_gcs,
         "shards": status.shards.iter().map(shard).collect::<Vec<_>>(),
     })
 }
@@ -127,11 +129,11 @@ fn shard(status: &ShardStatus) -> Value {
         "bytes": status.bytes,
         "sessions": status.sessions,
         "version": status.version,
-        "moving": status.moving.as_ref().map(shard_moving),
+        "moving": status.moving.as_ref().map(move_status),
     })
 }
 
-fn shard_moving(status: &MoveStatus) -> Value {
+fn move_status(status: &MoveStatus) -> Value {
     json!({
         "peer": status.peer,
         "config": status.config,
@@ -141,7 +143,7 @@ fn shard_moving(status: &MoveStatus) -> Value {
     })
 }
 
-fn progress(status: &MoveProgress) -> Value {
+fn move_progress(status: &MoveProgress) -> Value {
     json!({
         "shard": status.shard,
         "config": status.config,
@@ -155,8 +157,8 @@ fn progress(status: &MoveProgress) -> Value {
         "step": status.step,
         "eta_ms": status.eta_ms,
         "started_ms": status.started_ms,
-        "took_ms": status.took_ms,
-        "ended": status.ended,
-        "slowed_ms": status.slowed_ms,
+        "took_ms": status.elapsed_ms,
+        "ended": status.finished,
+        "slowed_ms": status.throttled_ms,
     })
 }

@@ -2,7 +2,7 @@
 
 mod health;
 mod json;
-mod moving;
+mod moves;
 mod text;
 
 use std::collections::BTreeMap;
@@ -10,32 +10,33 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use flotilla_proto::kv_v1::ShardPhase;
 
-use crate::Common;
+use crate::GlobalArgs;
 use crate::{exit, output, probe};
 
-pub use health::{Health, group_name, groups, judge};
-pub use moving::{Moving, history, moving};
+pub use health::{Health, active_groups, assess, group_name};
+pub use moves::{ActiveMove, active_moves, finished_moves};
 pub use text::state_name;
 
 /// `flotilla status`.
-pub async fn run(common: &Common) -> Result<()> {
-    let view = probe::view_with_care(&common.endpoints.0, common.timeout).await?;
-    let (health, moving) = (judge(&view), moving(&view));
+pub async fn run(common: &GlobalArgs) -> Result<()> {
+    let view = probe::cluster_view_with_scheduler(&common.endpoints.0, common.timeout).await?;
+    let (health, moving) = (assess(&view), active_moves(&view));
     if common.json {
-        output::json(&json::view(&view, &health, &moving))?;
+        output::json(&json::render(&view, &health, &moving))?;
     } else {
-        output::raw(&[text::view(&view, &health, &moving).as_bytes()])?;
+        output::raw(&[text::render(&view, &health, &moving).as_bytes()])?;
     }
-    if health.problems.is_empty() { Ok(()) } else { Err(exit::told_no()) }
+    if health.problems.is_empty() { Ok(()) } else { Err(exit::silent_failure()) }
 }
 
 /// How many keys there are, by the count of whoever leads the groups. A shard that changes hands counts once.
-pub fn keys(view: &probe::View) -> u64 {
+pub fn key_count(view: &probe::ClusterView) -> u64 {
     let mut keys: BTreeMap<u32, u64> = BTreeMap::new();
-    for group in groups(view) {
-        let here =
-            health::shards(view, group.gid).iter().filter(|shard| shard.phase() != ShardPhase::Pulling);
-        for shard in here {
+    for group in active_groups(view) {
+        let held = health::leader_shards(view, group.gid)
+            .iter()
+            .filter(|shard| shard.phase() != ShardPhase::Pulling);
+        for shard in held {
             let count = keys.entry(shard.shard).or_default();
             *count = shard.keys.max(*count);
         }

@@ -7,7 +7,7 @@ use flotilla_types::ClusterId;
 use flotilla_types::limits::{GROUPS_MAX, SHARDS_MAX};
 
 use super::UpArgs;
-use crate::cluster_dir::{self, ClusterDir, Lock, Record};
+use crate::cluster_dir::{self, ClusterDir, ClusterRecord, DirLock};
 use crate::{exit, ports};
 
 /// What a new cluster is like if nobody says.
@@ -16,11 +16,11 @@ const GROUPS_DEFAULT: u32 = 2;
 const SHARDS_DEFAULT: u32 = 64;
 
 /// Opens or creates the cluster's directory. A new cluster that cannot be leaves nothing behind.
-pub async fn open(args: &UpArgs) -> Result<(ClusterDir, Lock)> {
+pub async fn open(args: &UpArgs) -> Result<(ClusterDir, DirLock)> {
     if ClusterDir::open(&args.dir)?.is_none() {
-        let record = record(args);
-        check(&record)?;
-        cluster_dir::refuse_strangers(&args.dir)?;
+        let record = new_record(args);
+        validate(&record)?;
+        cluster_dir::ensure_empty(&args.dir)?;
         for node in 1..=record.nodes {
             ports::check_free(record.base_port, node).await?;
         }
@@ -28,16 +28,16 @@ pub async fn open(args: &UpArgs) -> Result<(ClusterDir, Lock)> {
     let lock = ClusterDir::lock(&args.dir)?;
     let dir = match ClusterDir::open(&args.dir)? {
         Some(dir) => {
-            agree(args, &dir)?;
+            check_flags_match(args, &dir)?;
             dir
         }
-        None => ClusterDir::create(&args.dir, record(args))?,
+        None => ClusterDir::create(&args.dir, new_record(args))?,
     };
     Ok((dir, lock))
 }
 
-fn record(args: &UpArgs) -> Record {
-    Record::new(
+fn new_record(args: &UpArgs) -> ClusterRecord {
+    ClusterRecord::new(
         ClusterId(rand::random()),
         args.nodes.unwrap_or(NODES_DEFAULT),
         args.groups.unwrap_or(GROUPS_DEFAULT),
@@ -46,33 +46,38 @@ fn record(args: &UpArgs) -> Record {
     )
 }
 
-fn check(record: &Record) -> Result<()> {
+fn validate(record: &ClusterRecord) -> Result<()> {
     let groups_max = u32::try_from(GROUPS_MAX).unwrap_or(u32::MAX);
-    within("--nodes", record.nodes, 1, ports::NODES_MAX)?;
-    within("--groups", record.groups, 1, groups_max)?;
-    within("--shards", record.shards, 1, SHARDS_MAX)?;
-    within("--base-port", u32::from(record.base_port), 1, ports::base_max(record.nodes))
+    check_range("--nodes", record.nodes, 1, ports::NODES_MAX)?;
+    check_range("--groups", record.groups, 1, groups_max)?;
+    check_range("--shards", record.shards, 1, SHARDS_MAX)?;
+    check_range("--base-port", u32::from(record.base_port), 1, ports::base_port_max(record.nodes))
 }
 
-fn within(flag: &str, value: u32, min: u32, max: u32) -> Result<()> {
+fn check_range(flag: &str, value: u32, min: u32, max: u32) -> Result<()> {
     if (min..=max).contains(&value) {
         return Ok(());
     }
-    Err(exit::misuse(format!("{flag} {value} is out of range: {min} to {max}")))
+    Err(exit::usage_error(format!("{flag} {value} is out of range: {min} to {max}")))
 }
 
-fn agree(args: &UpArgs, dir: &ClusterDir) -> Result<()> {
+fn check_flags_match(args: &UpArgs, dir: &ClusterDir) -> Result<()> {
     let record = &dir.record;
-    same(dir, "--nodes", args.nodes, record.nodes)?;
-    same(dir, "--groups", args.groups, record.groups)?;
-    same(dir, "--shards", args.shards, record.shards)?;
-    same(dir, "--base-port", args.base_port, record.base_port)
+    check_flag_matches(dir, "--nodes", args.nodes, record.nodes)?;
+    check_flag_matches(dir, "--groups", args.groups, record.groups)?;
+    check_flag_matches(dir, "--shards", args.shards, record.shards)?;
+    check_flag_matches(dir, "--base-port", args.base_port, record.base_port)
 }
 
-fn same<T: PartialEq + Display>(dir: &ClusterDir, flag: &str, asked: Option<T>, recorded: T) -> Result<()> {
-    let Some(asked) = asked.filter(|asked| *asked != recorded) else { return Ok(()) };
-    Err(exit::misuse(format!(
-        "the cluster in {} was created with {flag} {recorded}, not {asked}: leave the flag out, or choose another --dir \
+fn check_flag_matches<T: PartialEq + Display>(
+    dir: &ClusterDir,
+    flag: &str,
+    requested: Option<T>,
+    recorded: T,
+) -> Result<()> {
+    let Some(requested) = requested.filter(|requested| *requested != recorded) else { return Ok(()) };
+    Err(exit::usage_error(format!(
+        "the cluster in {} was created with {flag} {recorded}, not {requested}: leave the flag out, or choose another --dir \
          for another cluster",
         dir.path().display()
     )))

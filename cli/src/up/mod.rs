@@ -11,22 +11,22 @@
 
 mod create;
 mod log_tail;
-mod member;
+mod node;
 mod ready;
-mod watch;
-mod welcome;
+mod summary;
+mod supervise;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::Common;
-use crate::cluster_dir::{ClusterDir, Stage};
+use crate::GlobalArgs;
+use crate::cluster_dir::{ClusterDir, CreationStage};
 use crate::duration;
 use crate::stop;
 
-use member::Member;
+use node::LocalNode;
 
 /// What `up` takes. What is left out is as recorded when the cluster was created, or the default for a new
 /// one.
@@ -61,12 +61,12 @@ pub struct UpArgs {
 }
 
 /// `flotilla up`.
-pub async fn run(common: &Common, args: UpArgs) -> Result<()> {
-    let mut signals = stop::Signals::listen()?;
+pub async fn run(common: &GlobalArgs, args: UpArgs) -> Result<()> {
+    let mut signals = stop::ShutdownSignals::listen()?;
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     let (mut dir, lock) = create::open(&args).await?;
-    let mut members = member::start_all(&dir, &program).await?;
-    let waiting = Box::pin(ready::wait(&mut dir, &mut members, args.ready_timeout));
+    let mut nodes = node::start_all(&dir, &program).await?;
+    let waiting = Box::pin(ready::wait(&mut dir, &mut nodes, args.ready_timeout));
     let interrupted = tokio::select! {
         ready = waiting => ready.map(|()| None),
         signal = signals.next() => Ok(Some(signal)),
@@ -74,30 +74,30 @@ pub async fn run(common: &Common, args: UpArgs) -> Result<()> {
     match interrupted {
         Ok(None) => {}
         Ok(Some(signal)) => {
-            give_up(&dir, &members).await?;
-            return Err(crate::exit::no(format!("{signal}: what was started is stopped again")));
+            stop_started_nodes(&dir, &nodes).await?;
+            return Err(crate::exit::failure(format!("{signal}: what was started is stopped again")));
         }
         Err(error) => {
             // A cluster that never served is not left half there; one that did keeps the nodes that can run.
-            if dir.record.stage != Stage::Complete {
-                give_up(&dir, &members).await?;
+            if dir.record.stage != CreationStage::Complete {
+                stop_started_nodes(&dir, &nodes).await?;
             }
             return Err(error);
         }
     }
     drop(lock);
-    welcome::say(common, &dir, &members, args.detach)?;
-    if args.detach { Ok(()) } else { watch::run(&dir, members, signals).await }
+    summary::print(common, &dir, &nodes, args.detach)?;
+    if args.detach { Ok(()) } else { supervise::run(&dir, nodes, signals).await }
 }
 
 /// Starts the nodes of a cluster that are not running, with the `flotilla` binary at `program`. Does not wait
 /// for them.
 pub async fn start_missing(dir: &ClusterDir, program: &Path) -> Result<()> {
-    member::start_all(dir, program).await.map(drop)
+    node::start_all(dir, program).await.map(drop)
 }
 
 /// Stops what this call started.
-async fn give_up(dir: &ClusterDir, members: &[Member]) -> Result<()> {
-    let started: Vec<_> = members.iter().filter(|member| member.is_new()).map(Member::process).collect();
+async fn stop_started_nodes(dir: &ClusterDir, nodes: &[LocalNode]) -> Result<()> {
+    let started: Vec<_> = nodes.iter().filter(|node| node.is_new()).map(LocalNode::process).collect();
     stop::stop(dir, &started).await.map(drop)
 }

@@ -7,13 +7,13 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 /// A port on which nobody listens: port 1 needs privileges that nobody uses.
-const NOBODY: &str = "127.0.0.1:1";
-const DONE: i32 = 0;
-const NO: i32 = 1;
-const MISUSE: i32 = 2;
-const UNREACHABLE: i32 = 3;
+const CLOSED_ENDPOINT: &str = "127.0.0.1:1";
+const EXIT_SUCCESS: i32 = 0;
+const EXIT_FAILURE: i32 = 1;
+const EXIT_USAGE: i32 = 2;
+const EXIT_UNREACHABLE: i32 = 3;
 
-struct Said {
+struct CommandOutput {
     code: i32,
     out: String,
     err: String,
@@ -28,32 +28,32 @@ fn flotilla() -> Command {
     command
 }
 
-fn said(output: Output) -> Said {
+fn decode_output(output: Output) -> CommandOutput {
     let text = |bytes| String::from_utf8(bytes).expect("what flotilla says is UTF-8");
-    let said = Said {
+    let result = CommandOutput {
         code: output.status.code().expect("it was not killed"),
         out: text(output.stdout),
         err: text(output.stderr),
     };
-    assert!(!said.err.contains("panicked"), "{}", said.err);
-    said
+    assert!(!result.err.contains("panicked"), "{}", result.err);
+    result
 }
 
-fn run(arguments: &[&str]) -> Said {
-    said(flotilla().args(arguments).output().expect("the binary runs"))
+fn run(arguments: &[&str]) -> CommandOutput {
+    decode_output(flotilla().args(arguments).output().expect("the binary runs"))
 }
 
 /// Runs it and checks the exit code and that stderr holds each of these.
-fn refused(arguments: &[&str], code: i32, words: &[&str]) {
-    let said = run(arguments);
-    assert_eq!(said.code, code, "{arguments:?}: {}", said.err);
-    for word in words {
-        assert!(said.err.contains(word), "{arguments:?} does not say {word:?} but: {}", said.err);
+fn assert_fails(arguments: &[&str], code: i32, expected: &[&str]) {
+    let result = run(arguments);
+    assert_eq!(result.code, code, "{arguments:?}: {}", result.err);
+    for fragment in expected {
+        assert!(result.err.contains(fragment), "{arguments:?} does not say {fragment:?} but: {}", result.err);
     }
 }
 
 #[test]
-fn every_command_explains_itself() {
+fn every_command_has_help() {
     let commands = [
         "up",
         "down",
@@ -78,9 +78,9 @@ fn every_command_explains_itself() {
     ];
     for command in commands {
         let arguments: Vec<_> = command.split(' ').chain(["--help"]).collect();
-        let said = run(&arguments);
-        assert_eq!(said.code, DONE, "{command}");
-        assert!(said.out.contains("Usage: flotilla"), "{command}: {}", said.out);
+        let result = run(&arguments);
+        assert_eq!(result.code, EXIT_SUCCESS, "{command}");
+        assert!(result.out.contains("Usage: flotilla"), "{command}: {}", result.out);
     }
     let all = run(&["--help"]).out;
     assert!(all.contains("Exit codes:") && all.contains("FLOTILLA_ENDPOINTS"), "{all}");
@@ -98,15 +98,15 @@ fn lab_commands_point_to_flotilla_lab() {
         &["check", "--history", "run.jsonl"],
     ];
     for arguments in commands {
-        let Said { code, err, .. } = run(arguments);
-        assert_eq!((code, err.lines().count()), (MISUSE, 1), "{arguments:?}: {err}");
+        let CommandOutput { code, err, .. } = run(arguments);
+        assert_eq!((code, err.lines().count()), (EXIT_USAGE, 1), "{arguments:?}: {err}");
         assert!(err.contains("flotilla-lab") && err.contains("make lab"), "{arguments:?}: {err}");
     }
 }
 
 #[test]
-fn misuse_is_exit_code_2() {
-    let wrong: [&[&str]; 13] = [
+fn usage_error_exits_with_2() {
+    let invalid: [&[&str]; 13] = [
         &[],
         &["nonsense"],
         &["get"],
@@ -121,15 +121,15 @@ fn misuse_is_exit_code_2() {
         &["ctl", "leave", "1", "--wait-timeout", "5s"],
         &["up", "--nodes", "100", "--dir", "/nonexistent/never"],
     ];
-    for arguments in wrong {
-        assert_eq!(run(arguments).code, MISUSE, "{arguments:?}");
+    for arguments in invalid {
+        assert_eq!(run(arguments).code, EXIT_USAGE, "{arguments:?}");
     }
-    refused(&["ctl", "join", "3=1,x"], MISUSE, &["GID=NODE,NODE", "\"x\" is no number"]);
+    assert_fails(&["ctl", "join", "3=1,x"], EXIT_USAGE, &["GID=NODE,NODE", "\"x\" is no number"]);
     assert!(!Path::new("/nonexistent").exists());
 }
 
 #[test]
-fn an_unreachable_cluster_is_exit_code_3_within_the_deadline() {
+fn unreachable_cluster_exits_with_3_within_timeout() {
     let commands: [&[&str]; 7] = [
         &["get", "key"],
         &["put", "key", "-5"],
@@ -141,14 +141,14 @@ fn an_unreachable_cluster_is_exit_code_3_within_the_deadline() {
     ];
     for command in commands {
         let started = Instant::now();
-        let arguments = [command, &["--endpoints", NOBODY, "--timeout", "500ms"]].concat();
-        refused(&arguments, UNREACHABLE, &["error: ", NOBODY]);
+        let arguments = [command, &["--endpoints", CLOSED_ENDPOINT, "--timeout", "500ms"]].concat();
+        assert_fails(&arguments, EXIT_UNREACHABLE, &["error: ", CLOSED_ENDPOINT]);
         assert!(started.elapsed() < Duration::from_secs(3), "{command:?} took {:?}", started.elapsed());
     }
 }
 
 #[test]
-fn an_endpoint_that_is_no_flotilla_node_is_named() {
+fn reports_endpoint_that_is_not_a_flotilla_node() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("it is bound").to_string();
     std::thread::spawn(move || {
@@ -163,67 +163,86 @@ fn an_endpoint_that_is_no_flotilla_node_is_named() {
     });
     for command in ["status", "scan"] {
         let arguments = [command, "--endpoints", &address, "--timeout", "2s"];
-        let said = run(&arguments);
-        assert_eq!(said.code, UNREACHABLE, "{command}: {}", said.err);
-        let words = said.err.to_lowercase();
-        assert!(words.contains(&address) && words.contains("flotilla node"), "{command}: {}", said.err);
+        let result = run(&arguments);
+        assert_eq!(result.code, EXIT_UNREACHABLE, "{command}: {}", result.err);
+        let stderr = result.err.to_lowercase();
+        assert!(stderr.contains(&address) && stderr.contains("flotilla node"), "{command}: {}", result.err);
     }
 }
 
 #[test]
 fn values_and_keys_may_begin_with_a_hyphen() {
     for value in ["-5", "--", "-v", "--nonsense"] {
-        let command = ["put", "-key", value, "--endpoints", NOBODY, "--timeout", "100ms"];
+        let command = ["put", "-key", value, "--endpoints", CLOSED_ENDPOINT, "--timeout", "100ms"];
         // After `--` everything is an argument, so that one value is one too many or too few.
-        let expected = if value == "--" { MISUSE } else { UNREACHABLE };
+        let expected = if value == "--" { EXIT_USAGE } else { EXIT_UNREACHABLE };
         assert_eq!(run(&command).code, expected, "{value}");
     }
 }
 
 #[test]
-fn a_file_that_cannot_be_imported_is_named() {
-    refused(&["import", "/nonexistent/words.tsv"], NO, &["cannot open /nonexistent/words.tsv"]);
-    refused(&["export", "/", "--endpoints", NOBODY, "--timeout", "100ms"], UNREACHABLE, &[NOBODY]);
+fn import_reports_unreadable_file() {
+    assert_fails(
+        &["import", "/nonexistent/words.tsv"],
+        EXIT_FAILURE,
+        &["cannot open /nonexistent/words.tsv"],
+    );
+    assert_fails(
+        &["export", "/", "--endpoints", CLOSED_ENDPOINT, "--timeout", "100ms"],
+        EXIT_UNREACHABLE,
+        &[CLOSED_ENDPOINT],
+    );
 }
 
 #[test]
-fn a_node_says_what_it_is_missing() {
-    refused(&["node"], MISUSE, &["the cluster id is missing", "--cluster", "FLOTILLA_CLUSTER"]);
+fn node_reports_missing_or_invalid_flags() {
+    assert_fails(&["node"], EXIT_USAGE, &["the cluster id is missing", "--cluster", "FLOTILLA_CLUSTER"]);
     let cluster = "0123456789abcdef0123456789abcdef";
     let node = ["node", "--node", "1", "--dir", "/nonexistent/d", "--listen", "127.0.0.1:0"];
     let with = |more: &[&'static str]| [&node[..], more].concat();
-    refused(&with(&["--cluster", "xyz"]), MISUSE, &["32 hexadecimal digits"]);
-    refused(&with(&["--cluster", cluster]), MISUSE, &["controller"]);
-    refused(&with(&["--cluster", cluster, "--controllers", "1:a"]), MISUSE, &["N=HOST:PORT"]);
-    refused(&with(&["--cluster", cluster, "--controllers", "1=a"]), MISUSE, &["the port is missing"]);
-    let early = ["--cluster", cluster, "--controllers", "1=a:1", "--heartbeat-ms", "0"];
-    refused(&with(&early), MISUSE, &["heartbeat_ms = 0", "5 to 10000"]);
+    assert_fails(&with(&["--cluster", "xyz"]), EXIT_USAGE, &["32 hexadecimal digits"]);
+    assert_fails(&with(&["--cluster", cluster]), EXIT_USAGE, &["controller"]);
+    assert_fails(&with(&["--cluster", cluster, "--controllers", "1:a"]), EXIT_USAGE, &["N=HOST:PORT"]);
+    assert_fails(
+        &with(&["--cluster", cluster, "--controllers", "1=a"]),
+        EXIT_USAGE,
+        &["the port is missing"],
+    );
+    let zero_heartbeat = ["--cluster", cluster, "--controllers", "1=a:1", "--heartbeat-ms", "0"];
+    assert_fails(&with(&zero_heartbeat), EXIT_USAGE, &["heartbeat_ms = 0", "5 to 10000"]);
 }
 
 #[test]
-fn a_wrong_settings_file_is_explained() {
+fn node_reports_invalid_settings_file() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("node.toml");
     let file = path.to_str().expect("UTF-8");
-    let explain = |text: &str, words: &[&str]| {
+    let assert_rejected = |text: &str, expected: &[&str]| {
         std::fs::write(&path, text).expect("written");
-        refused(&["node", "--settings", file], MISUSE, words);
+        assert_fails(&["node", "--settings", file], EXIT_USAGE, expected);
     };
-    explain("nod = 1", &["node.toml", "unknown field `nod`"]);
-    explain("node = \"one\"", &["node.toml", "line 1"]);
-    explain("[settings]\nheartbeat = 5", &["[settings]", "unknown field `heartbeat`", "heartbeat_ms"]);
-    explain("[settings]\nheartbeat_ms = true", &["[settings]", "heartbeat_ms"]);
-    explain("= 3", &["node.toml", "line 1"]);
-    refused(&["node", "--settings", "/nonexistent/n.toml"], NO, &["cannot read the settings file"]);
+    assert_rejected("nod = 1", &["node.toml", "unknown field `nod`"]);
+    assert_rejected("node = \"one\"", &["node.toml", "line 1"]);
+    assert_rejected(
+        "[settings]\nheartbeat = 5",
+        &["[settings]", "unknown field `heartbeat`", "heartbeat_ms"],
+    );
+    assert_rejected("[settings]\nheartbeat_ms = true", &["[settings]", "heartbeat_ms"]);
+    assert_rejected("= 3", &["node.toml", "line 1"]);
+    assert_fails(
+        &["node", "--settings", "/nonexistent/n.toml"],
+        EXIT_FAILURE,
+        &["cannot read the settings file"],
+    );
 }
 
 #[test]
-fn every_setting_of_the_file_has_a_flag() {
+fn every_file_setting_has_a_flag() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("node.toml");
     std::fs::write(&path, "[settings]\nnonsense = 5").expect("written");
-    let said = run(&["node", "--settings", path.to_str().expect("UTF-8")]).err;
-    let (_, names) = said.split_once("expected one of ").expect("it names the settings that there are");
+    let result = run(&["node", "--settings", path.to_str().expect("UTF-8")]).err;
+    let (_, names) = result.split_once("expected one of ").expect("it names the settings that there are");
     let names: Vec<&str> = names.lines().next().expect("a line").split('`').skip(1).step_by(2).collect();
     assert!(names.len() > 10, "{names:?}");
     let help = run(&["node", "--help"]).out;
@@ -233,7 +252,7 @@ fn every_setting_of_the_file_has_a_flag() {
 }
 
 #[test]
-fn flags_win_over_the_environment_which_wins_over_the_file() {
+fn flags_override_environment_which_overrides_file() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("node.toml");
     let text = "node = 1\ncluster = \"0123456789abcdef0123456789abcdef\"\ndir = \"/nonexistent/d\"\nlisten = \"127.0.0.1:0\"\n\
@@ -244,7 +263,7 @@ fn flags_win_over_the_environment_which_wins_over_the_file() {
         command.arg("node").arg("--settings").arg(&path);
         command.envs(environment.map(|value| ("FLOTILLA_HEARTBEAT_MS", value)));
         command.args(flag.map(|value| ["--heartbeat-ms", value]).iter().flatten());
-        said(command.output().expect("the binary runs")).err
+        decode_output(command.output().expect("the binary runs")).err
     };
     assert!(heartbeat(None, None).contains("heartbeat_ms = 1:"));
     assert!(heartbeat(Some("2"), None).contains("heartbeat_ms = 2:"));
@@ -252,47 +271,60 @@ fn flags_win_over_the_environment_which_wins_over_the_file() {
 }
 
 #[test]
-fn down_where_nothing_runs_is_done() {
+fn down_without_cluster_succeeds() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("none");
-    let said = run(&["down", "--dir", path.to_str().expect("UTF-8")]);
-    assert_eq!((said.code, said.out.contains("nothing is running")), (DONE, true), "{}", said.err);
+    let result = run(&["down", "--dir", path.to_str().expect("UTF-8")]);
+    assert_eq!(
+        (result.code, result.out.contains("nothing is running")),
+        (EXIT_SUCCESS, true),
+        "{}",
+        result.err
+    );
     assert!(!path.exists(), "down made a directory");
 }
 
 #[test]
-fn up_refuses_directories_that_it_does_not_understand() {
+fn up_rejects_foreign_or_mismatched_directory() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().to_str().expect("UTF-8");
     std::fs::write(dir.path().join("thesis.txt"), "draft").expect("written");
-    refused(&["up", "--dir", path], NO, &["is not empty", "thesis.txt"]);
+    assert_fails(&["up", "--dir", path], EXIT_FAILURE, &["is not empty", "thesis.txt"]);
     let record = dir.path().join("cluster.toml");
     std::fs::write(&record, "format = 99\n").expect("written");
-    refused(&["up", "--dir", path], NO, &["newer flotilla", "format 99"]);
+    assert_fails(&["up", "--dir", path], EXIT_FAILURE, &["newer flotilla", "format 99"]);
     std::fs::write(&record, "nonsense").expect("written");
-    refused(&["up", "--dir", path], NO, &["cluster.toml", "not what flotilla up wrote"]);
-    let whole = "format = 1\ncluster = \"0123456789abcdef0123456789abcdef\"\nnodes = 3\ngroups = 2\nshards = 64\n\
+    assert_fails(&["up", "--dir", path], EXIT_FAILURE, &["cluster.toml", "not what flotilla up wrote"]);
+    let valid = "format = 1\ncluster = \"0123456789abcdef0123456789abcdef\"\nnodes = 3\ngroups = 2\nshards = 64\n\
                  base_port = 7100\nstage = \"complete\"\n";
-    std::fs::write(&record, whole).expect("written");
-    refused(&["up", "--dir", path, "--nodes", "5"], MISUSE, &["--nodes 3, not 5", "leave the flag out"]);
-    refused(&["up", "--dir", path, "--shards", "8"], MISUSE, &["--shards 64, not 8"]);
+    std::fs::write(&record, valid).expect("written");
+    assert_fails(
+        &["up", "--dir", path, "--nodes", "5"],
+        EXIT_USAGE,
+        &["--nodes 3, not 5", "leave the flag out"],
+    );
+    assert_fails(&["up", "--dir", path, "--shards", "8"], EXIT_USAGE, &["--shards 64, not 8"]);
 }
 
 #[test]
-fn up_names_a_port_in_use_and_starts_nothing() {
+fn up_reports_port_in_use_and_starts_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("cluster");
-    let (base, taken) = block_of_ports();
+    let (base, taken) = port_range_with_one_taken();
     let port = taken.local_addr().expect("it is bound").port();
     let base = base.to_string();
     let arguments = ["up", "--detach", "--dir", path.to_str().expect("UTF-8"), "--base-port", &base];
-    refused(&arguments, NO, &[&format!("port {port} (node 2's gRPC) is in use"), "--base-port"]);
+    assert_fails(
+        &arguments,
+        EXIT_FAILURE,
+        &[&format!("port {port} (node 2's gRPC) is in use"), "--base-port"],
+    );
     assert!(!path.join("node-1").exists(), "a node was started");
 }
 
 /// A base whose ports are free but for the third, which is held. Below those that the system gives to whoever asks for any: the other
 /// tests of this binary do.
-fn block_of_ports() -> (u16, TcpListener) {
+fn port_range_with_one_taken() -> (u16, TcpListener) {
     let bind = |port: u16| TcpListener::bind(("127.0.0.1", port));
     let first = 15_000 + u16::try_from(std::process::id() % 800).expect("below 800") * 20;
     let bases = (first..32_000).step_by(20);
@@ -304,15 +336,15 @@ fn block_of_ports() -> (u16, TcpListener) {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_error() {
+fn closed_stdout_is_not_an_error() {
     let mut child = flotilla().arg("--help").stdout(Stdio::piped()).spawn().expect("the binary runs");
     drop(child.stdout.take());
-    assert!(child.wait().expect("it ends").code().is_some_and(|code| code <= DONE));
+    assert!(child.wait().expect("it ends").code().is_some_and(|code| code <= EXIT_SUCCESS));
     let dir = tempfile::tempdir().expect("a directory");
     let mut down = flotilla();
     let path = dir.path().join("none");
     let mut child =
         down.arg("down").arg("--dir").arg(&path).stdout(Stdio::piped()).spawn().expect("the binary runs");
     drop(child.stdout.take());
-    assert_eq!(child.wait().expect("it ends").code(), Some(DONE));
+    assert_eq!(child.wait().expect("it ends").code(), Some(EXIT_SUCCESS));
 }

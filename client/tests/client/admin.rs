@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::fake::{World, closed_port, connect};
-use flotilla_client::Kind;
-use flotilla_proto::ctrl_v1::{AdminResponse, Code, Leader, NewGroup, Response};
+use crate::fake::{FakeCluster, closed_port, connect};
+use flotilla_client::ErrorKind;
+use flotilla_proto::ctrl_v1::{AdminResponse, Code, LeaderHint, NewGroup, Response};
 use flotilla_types::{GroupId, ShardId};
 use tonic::Status;
 
@@ -18,12 +18,12 @@ fn refused(code: Code, message: &str) -> AdminResponse {
 }
 
 #[tokio::test]
-async fn a_change_goes_to_the_leader_under_one_id() {
-    let world = World::new();
-    let (follower, leader) = (world.start(1).await, world.start(2).await);
+async fn admin_retries_reach_leader_with_one_request_id() {
+    let cluster = FakeCluster::new();
+    let (follower, leader) = (cluster.start_node(1).await, cluster.start_node(2).await);
     let address = leader.address.clone();
     follower.on_admin(move |_, _| {
-        let leader = Leader { node: 2, address: address.clone(), controllers: Vec::new() };
+        let leader = LeaderHint { node: 2, address: address.clone(), controllers: Vec::new() };
         Ok(AdminResponse { leader: Some(leader), response: None })
     });
     leader.on_admin(|nth, _| if nth < 2 { Err(Status::unavailable("cut")) } else { Ok(done(3)) });
@@ -38,68 +38,68 @@ async fn a_change_goes_to_the_leader_under_one_id() {
 }
 
 #[tokio::test]
-async fn a_refusal_says_why() {
-    let (_world, node) = World::single().await;
+async fn admin_refusal_carries_code_and_message() {
+    let (_cluster, node) = FakeCluster::single().await;
     node.on_admin(|_, _| Ok(refused(Code::NotFound, "shard 99 does not exist: there are 0 to 7")));
     let client = connect(&[&node]).await;
     let error = client.admin().move_shard(ShardId(99), GroupId(1)).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::Admin(Code::NotFound));
+    assert_eq!(error.kind(), ErrorKind::Admin(Code::NotFound));
     assert_eq!(error.to_string(), "shard 99 does not exist: there are 0 to 7");
 }
 
 #[tokio::test]
-async fn a_lost_change_is_unknown() {
-    let (_world, node) = World::single().await;
+async fn lost_admin_request_is_indeterminate() {
+    let (_cluster, node) = FakeCluster::single().await;
     node.on_admin(|_, _| Err(Status::unavailable("cut")));
     let admin = connect(&[&node]).await.with_timeout(Duration::from_millis(200)).admin();
     assert!(admin.leave([GroupId(1)]).await.unwrap_err().is_indeterminate());
 }
 
 #[tokio::test]
-async fn what_the_node_did_not_take_is_definite() {
-    let (_world, node) = World::single().await;
+async fn request_rejected_by_node_is_a_definite_failure() {
+    let (_cluster, node) = FakeCluster::single().await;
     node.on_admin(|_, _| Err(Status::resource_exhausted("too much is waiting")));
     let admin = connect(&[&node]).await.with_timeout(Duration::from_millis(200)).admin();
     let busy = admin.leave([GroupId(1)]).await.unwrap_err();
     assert!(!busy.is_indeterminate() && busy.is_retryable(), "{busy}");
     node.on_admin(|_, _| Err(Status::invalid_argument("the request has no body")));
     let malformed = admin.leave([GroupId(1)]).await.unwrap_err();
-    assert_eq!(malformed.kind(), Kind::Admin(Code::Invalid));
+    assert_eq!(malformed.kind(), ErrorKind::Admin(Code::Invalid));
 }
 
 #[tokio::test]
-async fn no_leader_is_waited_for() {
-    let (_world, node) = World::single().await;
+async fn admin_request_waits_for_a_controller_leader() {
+    let (_cluster, node) = FakeCluster::single().await;
     node.on_admin(|nth, _| {
-        let unknown = AdminResponse { leader: Some(Leader::default()), response: None };
+        let unknown = AdminResponse { leader: Some(LeaderHint::default()), response: None };
         Ok(if nth < 5 { unknown } else { done(2) })
     });
     let client = connect(&[&node]).await;
     client.admin().leave([GroupId(1)]).await.unwrap();
-    node.on_admin(|_, _| Ok(AdminResponse { leader: Some(Leader::default()), response: None }));
+    node.on_admin(|_, _| Ok(AdminResponse { leader: Some(LeaderHint::default()), response: None }));
     let admin = client.with_timeout(Duration::from_millis(200)).admin();
     let error = admin.leave([GroupId(1)]).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::Timeout, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     assert!(error.to_string().contains("no leader"), "{error}");
 }
 
 #[tokio::test]
-async fn a_held_lock_is_waited_for() {
-    let (_world, node) = World::single().await;
+async fn lock_waits_until_released_or_timeout() {
+    let (_cluster, node) = FakeCluster::single().await;
     node.on_admin(|nth, _| Ok(if nth < 3 { refused(Code::Refused, "held by b") } else { done(1) }));
     let admin = connect(&[&node]).await.admin();
     let second = Duration::from_secs(1);
     assert_eq!(admin.lock("l", "a", second, second).await.unwrap().token, 4);
     node.on_admin(|_, _| Ok(refused(Code::Refused, "held by b")));
     let error = admin.lock("l", "a", second, Duration::from_millis(100)).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::Admin(Code::Refused));
+    assert_eq!(error.kind(), ErrorKind::Admin(Code::Refused));
     node.on_admin(|_, _| Ok(done(1)));
     admin.unlock("l", 4).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_lost_attempt_does_not_end_the_wait_for_a_lock() {
-    let (_world, node) = World::single().await;
+async fn lock_keeps_waiting_after_lost_attempt() {
+    let (_cluster, node) = FakeCluster::single().await;
     node.on_admin(|nth, _| match nth {
         0 => Err(Status::unavailable("cut")),
         1 => Ok(refused(Code::Refused, "held by b")),
@@ -110,47 +110,47 @@ async fn a_lost_attempt_does_not_end_the_wait_for_a_lock() {
 }
 
 #[tokio::test]
-async fn the_controller_hears_that_a_lock_was_asked_for_before() {
-    let (_world, node) = World::single().await;
+async fn lock_retry_is_marked_as_possible_duplicate() {
+    let (_cluster, node) = FakeCluster::single().await;
     node.on_admin(|nth, _| if nth == 0 { Err(Status::unavailable("cut")) } else { Ok(done(1)) });
     let admin = connect(&[&node]).await.admin();
     for _ in 0..2 {
         admin.lock("l", "a", Duration::from_secs(1), Duration::ZERO).await.unwrap();
     }
-    assert_eq!(*node.state.again.lock(), [false, true, false], "the third is another request");
+    assert_eq!(*node.state.lock_duplicate_flags.lock(), [false, true, false], "the third is another request");
 }
 
 #[tokio::test]
-async fn configurations_by_number() {
-    let (world, node) = World::single().await;
-    world.give_all_to(1);
+async fn query_returns_config_by_number() {
+    let (cluster, node) = FakeCluster::single().await;
+    cluster.assign_all_shards(1);
     let admin = connect(&[&node]).await.admin();
     assert_eq!(admin.query(None).await.unwrap().config.unwrap().num, 2);
     assert_eq!(admin.query(Some(1)).await.unwrap().config.unwrap().num, 1);
     let beyond = admin.query(Some(9)).await.unwrap();
     assert_eq!((beyond.config, beyond.latest), (None, 2));
-    assert_eq!(admin.directory().await.unwrap().nodes.len(), 1);
+    assert_eq!(admin.registry().await.unwrap().nodes.len(), 1);
 }
 
 #[tokio::test]
-async fn every_node_is_asked_for_its_status() {
-    let (world, node) = World::single().await;
+async fn status_covers_every_node() {
+    let (cluster, node) = FakeCluster::single().await;
     let dead = closed_port().await;
-    world.node(2, &dead);
+    cluster.register_node(2, &dead);
     let client = connect(&[&node]).await;
     let status = client.status().await;
     assert_eq!(status.cluster, crate::fake::CLUSTER);
     assert_eq!(status.nodes.len(), 2);
-    assert_eq!(status.nodes[0].answer.as_ref().unwrap().version, "fake");
-    let failure = status.nodes[1].answer.as_ref().unwrap_err();
+    assert_eq!(status.nodes[0].response.as_ref().unwrap().version, "fake");
+    let failure = status.nodes[1].response.as_ref().unwrap_err();
     assert!(failure.to_string().contains(&dead), "{failure}");
     let digests = client.digests(1).await;
-    assert_eq!((digests[0].node, digests[0].answer.as_ref().unwrap().digest), (1, 4));
+    assert_eq!((digests[0].node, digests[0].response.as_ref().unwrap().digest), (1, 4));
 }
 
 #[tokio::test]
-async fn a_missing_response_or_unknown_code_leaves_the_outcome_of_a_change_unknown() {
-    let (_world, node) = World::single().await;
+async fn missing_or_unknown_admin_code_is_indeterminate() {
+    let (_cluster, node) = FakeCluster::single().await;
     let admin = connect(&[&node]).await.with_timeout(Duration::from_millis(300)).admin();
     for code in [None, Some(0), Some(999)] {
         let response = code.map(|code| Response { code, ..Response::ok() });

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod admin;
-mod bounds;
+mod backpressure;
 mod endpoints;
 mod fake;
 mod public_api;

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use flotilla_client::{
-    AdminCode, Batch, Bytes, Client, ClientError, ClientOptions, Code, Directory, Environment, Expected,
-    GroupId, Kind, Move, NewGroup, ScanOptions, ScanRange, ShardConfig, ShardId,
+    AdminCode, Batch, Bytes, Client, ClientError, ClientOptions, Code, Environment, ErrorKind, Expected,
+    GroupId, Move, NewGroup, Registry, ScanOptions, ScanRange, ShardConfig, ShardId,
 };
 
-use crate::fake::{Act, World, ok, refuse};
+use crate::fake::{Behavior, FakeCluster, ok, refuse};
 
 #[tokio::test]
-async fn the_client_crate_alone_is_enough() -> Result<(), ClientError> {
-    let (world, node) = World::single().await;
-    world.rows.lock().insert("k".into(), "v".into());
+async fn api_is_usable_without_other_crates() -> Result<(), ClientError> {
+    let (cluster, node) = FakeCluster::single().await;
+    cluster.rows.lock().insert("k".into(), "v".into());
     let client = Client::connect([node.address.as_str()]).await?;
 
     client.put("k", "v").await?;
@@ -20,10 +20,10 @@ async fn the_client_crate_alone_is_enough() -> Result<(), ClientError> {
     client.compare_and_set("k", Expected::Absent, Some(Bytes::from("w"))).await?;
     let page = client.scan(ScanRange::All, ScanOptions::default()).next_page().await?;
     assert_eq!(page.map(|page| page.len()), Some(1));
-    node.on(|_, command| {
+    node.on_command(|_, command| {
         let mut reply = ok(command);
         reply.batch.push(ok(command));
-        Act::Reply(reply)
+        Behavior::Reply(reply)
     });
     client.batch(Batch::new().put("k", "v")).await?;
 
@@ -32,13 +32,13 @@ async fn the_client_crate_alone_is_enough() -> Result<(), ClientError> {
     admin.unlock("l", grant.token).await?;
     admin.join(vec![NewGroup { gid: 2, nodes: vec![1] }]).await?;
     admin.move_shard(ShardId(0), GroupId(2)).await?;
-    let (config, directory): (&ShardConfig, Directory) = (&client.config(), admin.directory().await?);
-    admin.move_many(config.num, vec![Move { shard: 0, gid: directory.groups[0].gid }]).await?;
+    let (config, registry): (&ShardConfig, Registry) = (&client.config(), admin.registry().await?);
+    admin.move_many(config.num, vec![Move { shard: 0, gid: registry.groups[0].gid }]).await?;
 
-    node.on(|_, _| Act::Reply(refuse(Code::ReadOnly, 1)));
+    node.on_command(|_, _| Behavior::Reply(refuse(Code::ReadOnly, 1)));
     let error = client.put("k", "v").await.unwrap_err();
     assert!(matches!(error, ClientError::Refused { code: Code::ReadOnly, .. }), "{error}");
-    assert_ne!(error.kind(), Kind::Admin(AdminCode::Refused));
+    assert_ne!(error.kind(), ErrorKind::Admin(AdminCode::Refused));
 
     let options = ClientOptions::new([node.address.as_str()]).cluster(client.cluster());
     Client::connect_with(options, &Environment::real()).await.map(drop)

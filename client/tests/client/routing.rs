@@ -3,165 +3,167 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::fake::{Act, Node, World, closed_port, connect, hinted, ok, options, refuse, try_connect};
-use flotilla_client::{Client, Kind, ScanOptions, ScanRange};
+use crate::fake::{
+    Behavior, FakeCluster, FakeNode, closed_port, connect, hinted, ok, options, refuse, try_connect,
+};
+use flotilla_client::{Client, ErrorKind, ScanOptions, ScanRange};
 use flotilla_proto::ctrl_v1::GroupState;
 use flotilla_proto::kv_v1::{Code, Hint};
 
 #[tokio::test]
-async fn a_leader_hint_is_followed_and_remembered() {
-    let world = World::new();
-    let (follower, leader) = (world.start(1).await, world.start(2).await);
-    world.group(1, &[&follower, &leader]);
-    world.give_all_to(1);
+async fn leader_hint_is_followed_and_cached() {
+    let cluster = FakeCluster::new();
+    let (follower, leader) = (cluster.start_node(1).await, cluster.start_node(2).await);
+    cluster.add_group(1, &[&follower, &leader]);
+    cluster.assign_all_shards(1);
     let hint = leader.hint(1);
-    follower.on(move |_, _| Act::Reply(hinted(Code::WrongLeader, 1, hint.clone())));
+    follower.on_command(move |_, _| Behavior::Reply(hinted(Code::WrongLeader, 1, hint.clone())));
     let client = connect(&[&follower, &leader]).await;
     for _ in 0..20 {
         assert_eq!(client.put("k", "v").await.unwrap().gid, 1);
     }
-    assert!(follower.seen().len() <= 1, "asked once at most");
-    assert_eq!(leader.seen().len(), 20);
+    assert!(follower.received().len() <= 1, "asked once at most");
+    assert_eq!(leader.received().len(), 20);
 }
 
 #[tokio::test]
-async fn a_follower_without_a_hint_sends_us_to_the_next_replica() {
-    let world = World::new();
-    let nodes = [world.start(1).await, world.start(2).await, world.start(3).await];
-    world.group(1, &[&nodes[0], &nodes[1], &nodes[2]]);
-    world.give_all_to(1);
+async fn wrong_leader_without_hint_tries_next_replica() {
+    let cluster = FakeCluster::new();
+    let nodes = [cluster.start_node(1).await, cluster.start_node(2).await, cluster.start_node(3).await];
+    cluster.add_group(1, &[&nodes[0], &nodes[1], &nodes[2]]);
+    cluster.assign_all_shards(1);
     for follower in &nodes[..2] {
-        follower.on(|_, _| Act::Reply(refuse(Code::WrongLeader, 1)));
+        follower.on_command(|_, _| Behavior::Reply(refuse(Code::WrongLeader, 1)));
     }
     let client = connect(&[&nodes[0]]).await;
     client.put("k", "v").await.unwrap();
-    assert_eq!(nodes[2].seen().len(), 1);
+    assert_eq!(nodes[2].received().len(), 1);
 }
 
 #[tokio::test]
-async fn the_group_in_a_hint_is_asked_and_remembered() {
-    let (world, old_owner, new_owner) = World::pair().await;
-    world.give_all_to(2);
+async fn group_hint_is_followed_and_cached() {
+    let (cluster, old_owner, new_owner) = FakeCluster::pair().await;
+    cluster.assign_all_shards(2);
     let hint = Hint { gid: 1, ..Hint::default() };
-    new_owner.on(move |_, _| Act::Reply(hinted(Code::NotReady, 2, hint.clone())));
+    new_owner.on_command(move |_, _| Behavior::Reply(hinted(Code::NotReady, 2, hint.clone())));
     let client = connect(&[&new_owner]).await;
     for _ in 0..10 {
         assert_eq!(client.put("k", "v").await.unwrap().gid, 1, "the old owner serves while the shard moves");
     }
-    assert_eq!((new_owner.seen().len(), old_owner.seen().len()), (1, 10));
+    assert_eq!((new_owner.received().len(), old_owner.received().len()), (1, 10));
     // The move is over: the old owner says so, the new one serves.
-    new_owner.on(|_, command| Act::Reply(ok(command)));
+    new_owner.on_command(|_, command| Behavior::Reply(ok(command)));
     let hint = Hint { gid: 2, ..Hint::default() };
-    old_owner.on(move |_, _| Act::Reply(hinted(Code::WrongGroup, 1, hint.clone())));
+    old_owner.on_command(move |_, _| Behavior::Reply(hinted(Code::WrongGroup, 1, hint.clone())));
     for _ in 0..10 {
         assert_eq!(client.put("k", "v").await.unwrap().gid, 2);
     }
-    assert_eq!(old_owner.seen().len(), 11);
+    assert_eq!(old_owner.received().len(), 11);
 }
 
 #[tokio::test]
-async fn two_groups_that_name_each_other_do_not_make_a_busy_loop() {
-    let (world, one, two) = World::pair().await;
-    world.give_all_to(1);
-    one.on(|_, _| Act::Reply(hinted(Code::WrongGroup, 1, Hint { gid: 2, ..Hint::default() })));
-    two.on(|_, _| Act::Reply(hinted(Code::NotReady, 2, Hint { gid: 1, ..Hint::default() })));
+async fn redirect_cycle_backs_off() {
+    let (cluster, one, two) = FakeCluster::pair().await;
+    cluster.assign_all_shards(1);
+    one.on_command(|_, _| Behavior::Reply(hinted(Code::WrongGroup, 1, Hint { gid: 2, ..Hint::default() })));
+    two.on_command(|_, _| Behavior::Reply(hinted(Code::NotReady, 2, Hint { gid: 1, ..Hint::default() })));
     let client = connect(&[&one]).await.with_timeout(Duration::from_secs(1));
     let error = client.put("k", "v").await.unwrap_err();
-    assert_eq!(error.kind(), Kind::Timeout, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     assert!(!error.is_indeterminate() && error.is_retryable(), "refusals write nothing: {error}");
-    let asked = one.seen().len() + two.seen().len();
-    assert!((4..200).contains(&asked), "asked {asked} times");
+    let requests = one.received().len() + two.received().len();
+    assert!((4..200).contains(&requests), "asked {requests} times");
 }
 
 #[tokio::test]
-async fn a_new_configuration_is_followed_when_it_is_pushed() {
-    let (world, one, _two) = World::pair().await;
-    world.give_all_to(1);
+async fn pushed_config_updates_routing() {
+    let (cluster, one, _two) = FakeCluster::pair().await;
+    cluster.assign_all_shards(1);
     let client = connect(&[&one]).await;
     client.put("k", "v").await.unwrap();
     let mut views = client.admin().watch();
-    world.give_all_to(2);
+    cluster.assign_all_shards(2);
     views.wait_for(|view| view.config.num == 2).await.unwrap();
     assert_eq!(client.put("k", "v").await.unwrap().gid, 2);
-    assert_eq!(one.seen().len(), 1);
+    assert_eq!(one.received().len(), 1);
 }
 
 #[tokio::test]
-async fn without_pushes_a_refusal_makes_the_client_ask() {
-    let (world, one, _two) = World::pair().await;
-    world.pushes.store(false, Ordering::SeqCst);
-    world.give_all_to(1);
+async fn wrong_group_triggers_config_query_without_watch() {
+    let (cluster, one, _two) = FakeCluster::pair().await;
+    cluster.watch_enabled.store(false, Ordering::SeqCst);
+    cluster.assign_all_shards(1);
     let client = connect(&[&one]).await;
     client.put("k", "v").await.unwrap();
-    world.give_all_to(2);
-    one.on(|_, _| Act::Reply(refuse(Code::WrongGroup, 1)));
+    cluster.assign_all_shards(2);
+    one.on_command(|_, _| Behavior::Reply(refuse(Code::WrongGroup, 1)));
     assert_eq!(client.put("k", "v").await.unwrap().gid, 2);
     assert_eq!(client.config().num, 2);
 }
 
 #[tokio::test]
-async fn before_the_first_join_a_call_waits_for_a_group() {
-    let world = World::new();
-    let node = world.start(1).await;
+async fn call_waits_for_first_join() {
+    let cluster = FakeCluster::new();
+    let node = cluster.start_node(1).await;
     let client = connect(&[&node]).await;
     let error = client.with_timeout(Duration::from_millis(200)).put("k", "v").await.unwrap_err();
     assert!(error.to_string().contains("belongs to no group yet"), "{error}");
     let waiting = tokio::spawn(async move { client.put("k", "v").await });
     tokio::time::sleep(Duration::from_millis(100)).await;
-    world.group(5, &[&node]);
-    world.give_all_to(5);
+    cluster.add_group(5, &[&node]);
+    cluster.assign_all_shards(5);
     assert_eq!(waiting.await.unwrap().unwrap().gid, 5);
 }
 
 /// A group whose leader is the first of two nodes, and a client that knows it.
-async fn led_by_the_first() -> (Node, Node, Client) {
-    let world = World::new();
-    let (old, new) = (world.start(1).await, world.start(2).await);
-    world.group(1, &[&old, &new]);
-    world.give_all_to(1);
+async fn group_with_known_leader() -> (FakeNode, FakeNode, Client) {
+    let cluster = FakeCluster::new();
+    let (old, new) = (cluster.start_node(1).await, cluster.start_node(2).await);
+    cluster.add_group(1, &[&old, &new]);
+    cluster.assign_all_shards(1);
     let hint = old.hint(1);
-    new.on(move |_, _| Act::Reply(hinted(Code::WrongLeader, 1, hint.clone())));
+    new.on_command(move |_, _| Behavior::Reply(hinted(Code::WrongLeader, 1, hint.clone())));
     let client = connect(&[&old, &new]).await;
     client.put("k", "v").await.unwrap();
     (old, new, client)
 }
 
 #[tokio::test]
-async fn a_dead_leader_is_left_for_the_next_one() {
-    let (old, new, client) = led_by_the_first().await;
-    old.on(|_, _| Act::Cut);
+async fn fails_over_from_dead_leader() {
+    let (old, new, client) = group_with_known_leader().await;
+    old.on_command(|_, _| Behavior::BreakStream);
     // For a moment the survivor still believes in the dead one.
-    new.on(
-        |nth, command| {
-            if nth < 3 { Act::Reply(refuse(Code::WrongLeader, 1)) } else { Act::Reply(ok(command)) }
-        },
-    );
+    new.on_command(|nth, command| {
+        if nth < 3 { Behavior::Reply(refuse(Code::WrongLeader, 1)) } else { Behavior::Reply(ok(command)) }
+    });
     client.put("k", "w").await.unwrap();
     client.put("k", "x").await.unwrap();
-    let id = new.seen().last().unwrap().id.unwrap();
+    let id = new.received().last().unwrap().id.unwrap();
     assert_eq!(id.seq, 3, "one lane, three writes");
 }
 
 #[tokio::test]
-async fn a_hanging_leader_is_left_for_the_next_one() {
-    let world = World::new();
-    let (old, new) = (world.start(1).await, world.start(2).await);
-    world.group(1, &[&old, &new]);
-    world.give_all_to(1);
+async fn fails_over_from_hung_leader() {
+    let cluster = FakeCluster::new();
+    let (old, new) = (cluster.start_node(1).await, cluster.start_node(2).await);
+    cluster.add_group(1, &[&old, &new]);
+    cluster.assign_all_shards(1);
     for node in [&old, &new] {
         let id = node.id;
-        node.on(move |_, command| if id == 1 { Act::Never } else { Act::Reply(ok(command)) });
+        node.on_command(
+            move |_, command| if id == 1 { Behavior::Hang } else { Behavior::Reply(ok(command)) },
+        );
     }
     let client = connect(&[&old, &new]).await;
     for _ in 0..3 {
         client.put("k", "v").await.unwrap();
     }
-    assert!(old.seen().len() <= 1, "it hangs for one attempt at most");
+    assert!(old.received().len() <= 1, "it hangs for one attempt at most");
 }
 
 #[tokio::test]
-async fn a_stream_that_hangs_is_opened_anew() {
-    let (_world, node) = World::single().await;
+async fn hung_stream_is_reopened() {
+    let (_cluster, node) = FakeCluster::single().await;
     node.state.hanging_streams.store(1, Ordering::SeqCst);
     let client = connect(&[&node]).await.with_timeout(Duration::from_secs(10));
     client.put("k", "v").await.unwrap();
@@ -169,8 +171,8 @@ async fn a_stream_that_hangs_is_opened_anew() {
 }
 
 #[tokio::test]
-async fn a_stream_that_hangs_is_opened_anew_also_when_those_who_filled_it_have_gone() {
-    let (_world, node) = World::single().await;
+async fn hung_stream_is_reopened_after_its_callers_cancel() {
+    let (_cluster, node) = FakeCluster::single().await;
     node.state.hanging_streams.store(1, Ordering::SeqCst);
     let client = connect(&[&node]).await.with_timeout(Duration::from_secs(10));
     let large = vec![0; 512 * 1024];
@@ -182,135 +184,137 @@ async fn a_stream_that_hangs_is_opened_anew_also_when_those_who_filled_it_have_g
 }
 
 #[tokio::test]
-async fn a_silent_new_owner_sends_us_back_to_the_earlier_one() {
-    let world = World::new();
-    let node = world.start(1).await;
-    world.node(2, &closed_port().await);
-    world.group(1, &[&node]);
-    world.give_all_to(1);
-    world.give_all_to(1);
-    world.give_all_to(2);
-    world.facts.send_modify(|(_, directory)| {
-        let mut dead = directory.groups[0].clone();
+async fn unreachable_new_owner_falls_back_to_previous_owner() {
+    let cluster = FakeCluster::new();
+    let node = cluster.start_node(1).await;
+    cluster.register_node(2, &closed_port().await);
+    cluster.add_group(1, &[&node]);
+    cluster.assign_all_shards(1);
+    cluster.assign_all_shards(1);
+    cluster.assign_all_shards(2);
+    cluster.topology.send_modify(|(_, registry)| {
+        let mut dead = registry.groups[0].clone();
         (dead.gid, dead.replicas[0].node) = (2, 2);
-        directory.groups.push(dead);
-        directory.revision += 1;
+        registry.groups.push(dead);
+        registry.revision += 1;
     });
     let client = connect(&[&node]).await;
     assert_eq!(client.put("k", "v").await.unwrap().gid, 1);
-    let began = Instant::now();
+    let started = Instant::now();
     assert_eq!(client.put("k", "v").await.unwrap().gid, 1);
-    assert!(began.elapsed() < Duration::from_secs(2), "remembered");
+    assert!(started.elapsed() < Duration::from_secs(2), "remembered");
 }
 
 /// A group that once gave the shard away names whom it gave it to, until it has all of it again.
 #[tokio::test]
-async fn a_group_that_has_left_is_not_asked_whoever_names_it() {
-    let (world, new_owner, old_owner) = World::pair().await;
-    let gone = world.start(3).await;
-    world.group(3, &[&gone]);
-    [1, 3, 2, 1].into_iter().for_each(|gid| world.give_all_to(gid));
-    world.facts.send_modify(|(_, directory)| directory.groups[2].set_state(GroupState::TornDown));
-    gone.on(|_, _| Act::Never);
-    new_owner.on(|_, _| Act::Reply(hinted(Code::WrongGroup, 1, Hint { gid: 3, ..Hint::default() })));
+async fn hint_to_torn_down_group_is_ignored() {
+    let (cluster, new_owner, old_owner) = FakeCluster::pair().await;
+    let gone = cluster.start_node(3).await;
+    cluster.add_group(3, &[&gone]);
+    [1, 3, 2, 1].into_iter().for_each(|gid| cluster.assign_all_shards(gid));
+    cluster.topology.send_modify(|(_, registry)| registry.groups[2].set_state(GroupState::TornDown));
+    gone.on_command(|_, _| Behavior::Hang);
+    new_owner
+        .on_command(|_, _| Behavior::Reply(hinted(Code::WrongGroup, 1, Hint { gid: 3, ..Hint::default() })));
     assert_eq!(connect(&[&old_owner]).await.put("k", "v").await.unwrap().gid, 2);
-    assert_eq!(gone.seen().len(), 0);
+    assert_eq!(gone.received().len(), 0);
 }
 
 #[tokio::test]
-async fn a_look_at_earlier_owners_leads_back_to_the_present_one() {
-    let (world, earlier, owner) = World::pair().await;
-    [4, 1, 3, 2].into_iter().for_each(|gid| world.give_all_to(gid));
-    earlier.on(|_, _| Act::Reply(hinted(Code::WrongGroup, 1, Hint { gid: 3, ..Hint::default() })));
+async fn previous_owner_search_returns_to_current_owner() {
+    let (cluster, earlier, owner) = FakeCluster::pair().await;
+    [4, 1, 3, 2].into_iter().for_each(|gid| cluster.assign_all_shards(gid));
+    earlier
+        .on_command(|_, _| Behavior::Reply(hinted(Code::WrongGroup, 1, Hint { gid: 3, ..Hint::default() })));
     // It is without a leader for so long that the client looks back.
     let leaderless = || hinted(Code::WrongLeader, 2, Hint::default());
-    owner.on(move |nth, command| Act::Reply(if nth < 6 { leaderless() } else { ok(command) }));
+    owner.on_command(move |nth, command| Behavior::Reply(if nth < 6 { leaderless() } else { ok(command) }));
     assert_eq!(connect(&[&owner]).await.put("k", "v").await.unwrap().gid, 2);
-    assert!(!earlier.seen().is_empty());
+    assert!(!earlier.received().is_empty());
 }
 
 #[tokio::test]
-async fn overload_is_answered_with_patience() {
-    let (_world, node) = World::single().await;
-    node.on(|nth, command| {
+async fn overloaded_reply_delays_retry() {
+    let (_cluster, node) = FakeCluster::single().await;
+    node.on_command(|nth, command| {
         let overloaded =
             flotilla_proto::kv_v1::Reply { retry_after_ms: 150, ..refuse(Code::Overloaded, command.gid) };
-        if nth < 2 { Act::Reply(overloaded) } else { Act::Reply(ok(command)) }
+        if nth < 2 { Behavior::Reply(overloaded) } else { Behavior::Reply(ok(command)) }
     });
     let client = connect(&[&node]).await;
-    let began = Instant::now();
+    let started = Instant::now();
     client.put("k", "v").await.unwrap();
-    assert!(began.elapsed() >= Duration::from_millis(300), "{:?}", began.elapsed());
-    assert_eq!(node.seen().len(), 3);
+    assert!(started.elapsed() >= Duration::from_millis(300), "{:?}", started.elapsed());
+    assert_eq!(node.received().len(), 3);
 }
 
 #[tokio::test]
-async fn stale_reads_take_any_replica() {
-    let world = World::new();
-    let (one, two) = (world.start(1).await, world.start(2).await);
-    world.group(1, &[&one, &two]);
-    world.give_all_to(1);
+async fn stale_reads_use_any_replica() {
+    let cluster = FakeCluster::new();
+    let (one, two) = (cluster.start_node(1).await, cluster.start_node(2).await);
+    cluster.add_group(1, &[&one, &two]);
+    cluster.assign_all_shards(1);
     let client = try_connect(options(&[&one])).await.unwrap();
     for _ in 0..60 {
         client.get_stale("k").await.unwrap();
     }
-    assert!(!one.seen().is_empty() && !two.seen().is_empty(), "both are used");
+    assert!(!one.received().is_empty() && !two.received().is_empty(), "both are used");
 }
 
 #[tokio::test]
-async fn a_leader_that_stands_still_is_left_as_soon_as_another_one_leads() {
-    let (old, new, client) = led_by_the_first().await;
-    old.on(|_, _| Act::Never);
-    let refused = new.seen().len();
+async fn fails_over_from_stalled_leader_once_new_leader_exists() {
+    let (old, new, client) = group_with_known_leader().await;
+    old.on_command(|_, _| Behavior::Hang);
+    let refused = new.received().len();
     // Less than an attempt may take: without asking around, the call would end here.
     let client = client.with_timeout(Duration::from_millis(1500));
     let waiting = tokio::spawn(async move { client.put("k", "w").await });
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert_eq!((old.seen().len(), new.seen().len()), (2, refused), "nobody else leads yet");
-    new.on(|_, command| Act::Reply(ok(command)));
-    new.state.led.lock().push(1);
+    assert_eq!((old.received().len(), new.received().len()), (2, refused), "nobody else leads yet");
+    new.on_command(|_, command| Behavior::Reply(ok(command)));
+    new.state.led_gids.lock().push(1);
     waiting.await.unwrap().unwrap();
-    let (first, second) = (old.seen()[1].id, new.seen().last().unwrap().id);
+    let (first, second) = (old.received()[1].id, new.received().last().unwrap().id);
     assert!(first.is_some() && first == second, "the same write");
 }
 
 #[tokio::test]
-async fn what_a_leader_left_unanswered_before_it_fell_silent_is_not_forgotten() {
-    let (old, new, client) = led_by_the_first().await;
-    old.on(|nth, command| if nth == 1 { Act::Never } else { Act::Reply(ok(command)) });
+async fn write_pending_before_leader_stalls_fails_over() {
+    let (old, new, client) = group_with_known_leader().await;
+    old.on_command(|nth, command| if nth == 1 { Behavior::Hang } else { Behavior::Reply(ok(command)) });
     let client = client.with_timeout(Duration::from_millis(1500));
     let left = tokio::spawn({
         let client = client.clone();
         async move { client.put("k", "left").await }
     });
-    while old.seen().len() < 2 {
+    while old.received().len() < 2 {
         tokio::task::yield_now().await;
     }
     client.put("k", "answered").await.unwrap();
-    new.on(|_, command| Act::Reply(ok(command)));
-    new.state.led.lock().push(1);
+    new.on_command(|_, command| Behavior::Reply(ok(command)));
+    new.state.led_gids.lock().push(1);
     left.await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn a_slow_leader_is_asked_once() {
-    let (old, new, client) = led_by_the_first().await;
-    let refused = new.seen().len();
-    old.on(|_, command| Act::After(Duration::from_secs(1), ok(command)));
+async fn write_to_slow_leader_is_not_resent() {
+    let (old, new, client) = group_with_known_leader().await;
+    let refused = new.received().len();
+    old.on_command(|_, command| Behavior::ReplyAfter(Duration::from_secs(1), ok(command)));
     client.put("k", "w").await.unwrap();
-    assert_eq!((old.seen().len(), new.seen().len()), (2, refused));
-    let asked = || new.state.asked_for_led.load(Ordering::SeqCst);
-    let while_silent = asked();
+    assert_eq!((old.received().len(), new.received().len()), (2, refused));
+    let requests = || new.state.list_leaders_calls.load(Ordering::SeqCst);
+    let while_silent = requests();
     assert!((1..20).contains(&while_silent), "asked {while_silent} times whether it leads");
     tokio::time::sleep(Duration::from_millis(600)).await;
-    assert_eq!(asked(), while_silent, "nothing is waited for any more");
+    assert_eq!(requests(), while_silent, "nothing is waited for any more");
 }
 
 #[tokio::test]
-async fn a_scan_leaves_a_leader_that_stands_still() {
-    let (old, new, client) = led_by_the_first().await;
+async fn scan_fails_over_from_stalled_leader() {
+    let (old, new, client) = group_with_known_leader().await;
     old.state.hangs_in_scans.store(true, Ordering::SeqCst);
-    new.state.led.lock().push(1);
+    new.state.led_gids.lock().push(1);
     let mut scan =
         client.with_timeout(Duration::from_millis(1500)).scan(ScanRange::All, ScanOptions::default());
     assert_eq!(scan.next_page().await.unwrap(), None);

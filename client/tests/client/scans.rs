@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::fake::{World, connect};
+use crate::fake::{FakeCluster, connect};
 use flotilla_client::{Client, ScanOptions, ScanRange};
 use flotilla_types::Bytes;
 use tokio::time::timeout;
@@ -19,16 +19,16 @@ async fn keys(client: &Client, range: ScanRange, options: ScanOptions) -> Vec<By
     keys
 }
 
-fn fill(world: &World, count: usize) -> Vec<Bytes> {
+fn fill(cluster: &FakeCluster, count: usize) -> Vec<Bytes> {
     let keys: Vec<Bytes> = (0..count).map(|n| format!("key{n:05}").into()).collect();
-    world.rows.lock().extend(keys.iter().map(|key| (key.clone(), Bytes::from("value"))));
+    cluster.rows.lock().extend(keys.iter().map(|key| (key.clone(), Bytes::from("value"))));
     keys
 }
 
 #[tokio::test]
-async fn rows_come_in_order_whatever_the_page() {
-    let (world, node) = World::single().await;
-    let all = fill(&world, 1500);
+async fn rows_are_ordered_for_any_page_size() {
+    let (cluster, node) = FakeCluster::single().await;
+    let all = fill(&cluster, 1500);
     let client = connect(&[&node]).await;
     for page in [1, 7, 64, 1000, 10_000] {
         let options = ScanOptions { page, ..ScanOptions::default() };
@@ -42,10 +42,10 @@ async fn rows_come_in_order_whatever_the_page() {
 }
 
 #[tokio::test]
-async fn a_page_of_large_values_has_fewer_rows() {
-    let (world, node) = World::single().await;
+async fn page_is_limited_by_bytes() {
+    let (cluster, node) = FakeCluster::single().await;
     let value = Bytes::from(vec![7; 1 << 18]);
-    world.rows.lock().extend((0..150).map(|n| (format!("key{n:05}").into(), value.clone())));
+    cluster.rows.lock().extend((0..150).map(|n| (format!("key{n:05}").into(), value.clone())));
     let mut scan = connect(&[&node]).await.scan(ScanRange::All, ScanOptions::default());
     let mut pages = Vec::new();
     while let Some(page) = scan.next_page().await.unwrap() {
@@ -55,9 +55,9 @@ async fn a_page_of_large_values_has_fewer_rows() {
 }
 
 #[tokio::test]
-async fn ranges_prefixes_and_limits() {
-    let (world, node) = World::single().await;
-    let all = fill(&world, 300);
+async fn scan_respects_range_prefix_and_limit() {
+    let (cluster, node) = FakeCluster::single().await;
+    let all = fill(&cluster, 300);
     let client = connect(&[&node]).await;
     let options = ScanOptions { page: 10, ..ScanOptions::default() };
     let range = ScanRange::Range { start: "key00017".into(), end: "key00123".into() };
@@ -73,9 +73,9 @@ async fn ranges_prefixes_and_limits() {
 }
 
 #[tokio::test]
-async fn keys_only_leaves_the_values_out() {
-    let (world, node) = World::single().await;
-    fill(&world, 5);
+async fn keys_only_omits_values() {
+    let (cluster, node) = FakeCluster::single().await;
+    fill(&cluster, 5);
     let client = connect(&[&node]).await;
     let mut scan = client.scan(ScanRange::All, ScanOptions { keys_only: true, ..ScanOptions::default() });
     let page = scan.next_page().await.unwrap().unwrap();
@@ -83,9 +83,9 @@ async fn keys_only_leaves_the_values_out() {
 }
 
 #[tokio::test]
-async fn a_small_limit_reads_little() {
-    let (world, node) = World::single().await;
-    fill(&world, 3000);
+async fn small_limit_reads_each_shard_once() {
+    let (cluster, node) = FakeCluster::single().await;
+    fill(&cluster, 3000);
     let client = connect(&[&node]).await;
     let options = ScanOptions { limit: Some(5), ..ScanOptions::default() };
     assert_eq!(keys(&client, ScanRange::All, options).await.len(), 5);
@@ -93,25 +93,25 @@ async fn a_small_limit_reads_little() {
 }
 
 #[tokio::test]
-async fn a_page_that_fails_or_is_given_up_loses_no_row() {
-    let (world, node) = World::single().await;
-    let all = fill(&world, 500);
+async fn failed_or_cancelled_page_loses_no_rows() {
+    let (cluster, node) = FakeCluster::single().await;
+    let all = fill(&cluster, 500);
     let client = connect(&[&node]).await.with_timeout(Duration::from_millis(200));
-    for patience_ms in [10_000, 100] {
+    for timeout_ms in [10_000, 100] {
         let mut scan = client.scan(ScanRange::All, ScanOptions { page: 120, ..ScanOptions::default() });
         let mut got = Vec::new();
-        let (mut failed, mut given_up) = (0, 0);
+        let (mut failed, mut cancelled) = (0, 0);
         for turn in 0.. {
             node.state.refuses_scans.store(turn % 2 == 1, Ordering::SeqCst);
-            match timeout(Duration::from_millis(patience_ms), scan.next_page()).await {
+            match timeout(Duration::from_millis(timeout_ms), scan.next_page()).await {
                 Ok(Ok(Some(page))) => got.extend(page.into_iter().map(|(key, _)| key)),
                 Ok(Ok(None)) => break,
                 Ok(Err(_)) => failed += 1,
-                Err(_) => given_up += 1,
+                Err(_) => cancelled += 1,
             }
         }
-        assert!(failed + given_up > 0, "a fault that did not fire proves nothing");
-        assert_eq!(given_up > 0, patience_ms < 200);
+        assert!(failed + cancelled > 0, "a fault that did not fire proves nothing");
+        assert_eq!(cancelled > 0, timeout_ms < 200);
         assert_eq!(got, all);
     }
 }

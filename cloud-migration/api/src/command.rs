@@ -1,9 +1,9 @@
 //! What goes through the controller's log: each a compare-and-set, decided when it is applied.
 
-use crate::file::{Dumped, Part};
-use crate::options::{Options, Target};
-use crate::record::{Ack, Failure};
-use crate::state::State;
+use crate::file::{FileMeta, UploadedPart};
+use crate::job::{FreezeAck, JobFailure};
+use crate::options::{JobOptions, JobTarget};
+use crate::state::JobState;
 
 /// A command to the migrations.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -40,7 +40,7 @@ pub enum Kind {
     Forget(Forget),
     /// A node becomes the owner, if no lease stands. Answers the epoch.
     #[prost(message, tag = "7")]
-    Claim(OfNode),
+    Claim(NodeRef),
     /// The owner is alive.
     #[prost(message, tag = "8")]
     Renew(Empty),
@@ -52,16 +52,16 @@ pub enum Kind {
     SetProgress(SetProgress),
     /// The configuration is pinned: every group has settled it. Answers the freeze's id.
     #[prost(message, tag = "11")]
-    Pin(Empty),
+    PinConfig(Empty),
     /// A group is read-only.
     #[prost(message, tag = "12")]
-    Frozen(Frozen),
+    GroupFrozen(GroupFrozen),
     /// A group was read-only without a break since it acknowledged.
     #[prost(message, tag = "13")]
-    Proven(OfGroup),
+    FreezeVerified(GroupRef),
     /// It cannot go on.
     #[prost(message, tag = "14")]
-    Fail(Failure),
+    Fail(JobFailure),
     /// A node dumps this group and sends its files from now on.
     #[prost(message, tag = "15")]
     Assign(Assign),
@@ -85,16 +85,16 @@ pub enum Kind {
     CompensationDone(CompensationDone),
     /// The migration store gave it this name.
     #[prost(message, tag = "22")]
-    Registered(Registered),
+    SetExternalId(SetExternalId),
     /// A line for the timeline.
     #[prost(message, tag = "23")]
-    Note(Note),
+    AddEvent(AddEvent),
     /// The node that is assigned to a group cannot go on.
     #[prost(message, tag = "24")]
     GroupFailed(GroupFailed),
     /// Of the way back: opens, publishes or abandons a restore.
     #[prost(message, tag = "25")]
-    Restore(Restore),
+    Restore(RestoreAction),
 }
 
 /// Nothing to add.
@@ -114,15 +114,15 @@ pub struct Forget {
 pub struct Create {
     /// Where to.
     #[prost(message, optional, tag = "1")]
-    pub target: Option<Target>,
+    pub target: Option<JobTarget>,
     /// How.
     #[prost(message, optional, tag = "2")]
-    pub options: Option<Options>,
+    pub options: Option<JobOptions>,
 }
 
 /// A node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
-pub struct OfNode {
+pub struct NodeRef {
     /// Its id.
     #[prost(uint64, tag = "1")]
     pub node: u64,
@@ -130,7 +130,7 @@ pub struct OfNode {
 
 /// A group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
-pub struct OfGroup {
+pub struct GroupRef {
     /// Its gid.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
@@ -140,7 +140,7 @@ pub struct OfGroup {
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SetProgress {
     /// The next state, or the present one. Error and cancelled have commands of their own.
-    #[prost(enumeration = "State", tag = "1")]
+    #[prost(enumeration = "JobState", tag = "1")]
     pub state: i32,
     /// Within the state's range; 0: whatever the record's sums say.
     #[prost(uint32, tag = "2")]
@@ -152,7 +152,7 @@ pub struct SetProgress {
 
 /// A group is read-only.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
-pub struct Frozen {
+pub struct GroupFrozen {
     /// The group.
     #[prost(uint64, tag = "1")]
     pub gid: u64,
@@ -161,7 +161,7 @@ pub struct Frozen {
     pub freeze: u64,
     /// Where.
     #[prost(message, optional, tag = "3")]
-    pub ack: Option<Ack>,
+    pub ack: Option<FreezeAck>,
 }
 
 /// A node dumps a group.
@@ -175,18 +175,18 @@ pub struct Assign {
     pub node: u64,
     /// The assignment that this one follows.
     #[prost(uint32, tag = "3")]
-    pub after: u32,
+    pub previous_assignment: u32,
 }
 
 /// One file of a plan.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Planned {
+pub struct FilePlan {
     /// The shard.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     /// Its number within the shard, from 0.
     #[prost(uint32, tag = "2")]
-    pub piece: u32,
+    pub file_number: u32,
     /// The first position; empty: from the start.
     #[prost(bytes = "bytes", tag = "3")]
     pub begin: bytes::Bytes,
@@ -206,10 +206,10 @@ pub struct FilesPlanned {
     pub gid: u64,
     /// How many of the group's files were planned before these: a repeated command changes nothing.
     #[prost(uint32, tag = "2")]
-    pub from: u32,
+    pub offset: u32,
     /// The files, in the order of shards and pieces.
     #[prost(message, repeated, tag = "3")]
-    pub files: Vec<Planned>,
+    pub files: Vec<FilePlan>,
     /// These are the group's last.
     #[prost(bool, tag = "4")]
     pub last: bool,
@@ -223,7 +223,7 @@ pub struct FileDumped {
     pub file: u32,
     /// What it holds.
     #[prost(message, optional, tag = "2")]
-    pub dumped: Option<Dumped>,
+    pub meta: Option<FileMeta>,
 }
 
 /// A multipart upload was begun. Epoch: the group's assignment.
@@ -254,7 +254,7 @@ pub struct PartsDone {
     pub upload: String,
     /// Which.
     #[prost(message, repeated, tag = "3")]
-    pub parts: Vec<Part>,
+    pub parts: Vec<UploadedPart>,
 }
 
 /// A file's object is in the store. Epoch: the group's assignment.
@@ -272,19 +272,19 @@ pub struct FileDone {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct CompensationDone {
     /// What.
-    #[prost(enumeration = "crate::record::Undo", tag = "1")]
+    #[prost(enumeration = "crate::job::CompensationKind", tag = "1")]
     pub undo: i32,
     /// Of which.
     #[prost(uint64, tag = "2")]
-    pub of: u64,
+    pub id: u64,
     /// Of a thaw: the group did not answer, and is left to its own lease.
     #[prost(bool, tag = "3")]
-    pub unreached: bool,
+    pub thaw_unconfirmed: bool,
 }
 
 /// The migration store gave it a name.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Registered {
+pub struct SetExternalId {
     /// The name.
     #[prost(string, tag = "1")]
     pub external_id: String,
@@ -292,10 +292,10 @@ pub struct Registered {
 
 /// A line for the timeline.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Note {
+pub struct AddEvent {
     /// For people.
     #[prost(string, tag = "1")]
-    pub what: String,
+    pub description: String,
 }
 
 /// The node that is assigned to a group cannot go on. Epoch: the group's assignment.
@@ -307,12 +307,12 @@ pub struct GroupFailed {
     /// Why. `pin_lost`, and `freeze_broken` once the freeze has been proven, send the group to another node; everything else
     /// ends the migration.
     #[prost(message, optional, tag = "2")]
-    pub failure: Option<Failure>,
+    pub failure: Option<JobFailure>,
 }
 
 /// One step of a restore into this cluster.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Restore {
+pub struct RestoreAction {
     /// Which; 0 in an abandonment: whichever is open.
     #[prost(fixed64, tag = "1")]
     pub restore: u64,
@@ -327,7 +327,7 @@ pub struct Restore {
     pub source: String,
     /// To abandon: why, for people.
     #[prost(string, tag = "5")]
-    pub why: String,
+    pub reason: String,
     /// To publish or abandon: the configuration that opening it answered. All tries of a dump have one id.
     #[prost(uint64, tag = "6")]
     pub config: u64,

@@ -2,7 +2,7 @@
 
 /// One file of a dump: a range of one shard's rows. A row of its own, beside the record.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct File {
+pub struct DumpFile {
     /// Its number in the migration, from 0, in the order of planning.
     #[prost(uint32, tag = "1")]
     pub index: u32,
@@ -14,7 +14,7 @@ pub struct File {
     pub shard: u32,
     /// Its number within the shard, from 0.
     #[prost(uint32, tag = "4")]
-    pub piece: u32,
+    pub file_number: u32,
     /// The first position of its range; empty: from the start. What a position is, the dump decides.
     #[prost(bytes = "bytes", tag = "5")]
     pub begin: bytes::Bytes,
@@ -25,29 +25,29 @@ pub struct File {
     #[prost(uint64, tag = "7")]
     pub planned_bytes: u64,
     /// How far it is.
-    #[prost(enumeration = "Stage", tag = "8")]
+    #[prost(enumeration = "FileStage", tag = "8")]
     pub stage: i32,
     /// The object's key below the target's prefix.
     #[prost(string, tag = "9")]
     pub key: String,
     /// What dumping it gave; absent before. Whoever makes it again must get the same.
     #[prost(message, optional, tag = "10")]
-    pub dumped: Option<Dumped>,
+    pub meta: Option<FileMeta>,
     /// Its multipart upload; absent before, and where it goes in one request.
     #[prost(message, optional, tag = "11")]
-    pub upload: Option<Upload>,
+    pub upload: Option<MultipartUpload>,
     /// The finished object's ETag, verbatim; empty before.
     #[prost(string, tag = "12")]
     pub etag: String,
     /// The assignment under which it was last made: only that node has it on disk. 0: never.
     #[prost(uint32, tag = "13")]
-    pub made_under: u32,
+    pub dump_assignment: u32,
 }
 
 /// How far a file is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
-pub enum Stage {
+pub enum FileStage {
     /// Its range is fixed.
     Planned = 0,
     /// It was made once: its length and digests are known.
@@ -58,7 +58,7 @@ pub enum Stage {
 
 /// What a file holds, once made.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Dumped {
+pub struct FileMeta {
     /// Its length in bytes.
     #[prost(uint64, tag = "1")]
     pub length: u64,
@@ -81,7 +81,7 @@ pub struct Dumped {
 
 /// A multipart upload.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Upload {
+pub struct MultipartUpload {
     /// What the store calls it.
     #[prost(string, tag = "1")]
     pub id: String,
@@ -98,7 +98,7 @@ pub struct Upload {
 
 /// One part that was sent: a row of its own.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Part {
+pub struct UploadedPart {
     /// Its number, from 1.
     #[prost(uint32, tag = "1")]
     pub number: u32,
@@ -107,14 +107,14 @@ pub struct Part {
     pub etag: String,
 }
 
-impl File {
+impl DumpFile {
     /// The key of a piece of a shard below the target's prefix.
-    pub fn key_of(folder: &str, gid: u64, shard: u32, piece: u32) -> String {
-        format!("{folder}/g{gid}/s{shard:05}-{piece:04}.kvd")
+    pub fn object_key(directory: &str, gid: u64, shard: u32, file_number: u32) -> String {
+        format!("{directory}/g{gid}/s{shard:05}-{file_number:04}.kvd")
     }
 }
 
-impl Upload {
+impl MultipartUpload {
     /// The length of part `number` of a file of `length` bytes.
     pub fn part_length(&self, number: u32, length: u64) -> u64 {
         let before = self.part_bytes.saturating_mul(u64::from(number.saturating_sub(1)));

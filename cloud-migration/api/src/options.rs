@@ -5,7 +5,7 @@ use crate::refusal::{Refusal, ensure};
 
 /// Where a migration goes. Credentials are never part of it: nodes take them from their environment or a file.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Target {
+pub struct JobTarget {
     /// `s3://bucket/prefix`, or `http(s)://host[:port][/path]` of a migration store.
     #[prost(string, tag = "1")]
     pub url: String,
@@ -28,9 +28,9 @@ pub enum FreezeUntil {
     Done = 3,
 }
 
-/// How a migration goes. 0 means the default everywhere; [`Options::filled`] puts it in.
+/// How a migration goes. 0 means the default everywhere; [`JobOptions::with_defaults`] puts it in.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Options {
+pub struct JobOptions {
     /// When the freeze ends.
     #[prost(enumeration = "FreezeUntil", tag = "1")]
     pub freeze_until: i32,
@@ -73,9 +73,9 @@ pub struct Options {
     pub keep_files: bool,
 }
 
-impl Options {
+impl JobOptions {
     /// These options with the defaults put in.
-    pub fn filled(&self) -> Self {
+    pub fn with_defaults(&self) -> Self {
         let or = |value: u64, default: u64| if value == 0 { default } else { value };
         Self {
             drain_timeout_ms: or(self.drain_timeout_ms, 300_000),
@@ -90,7 +90,7 @@ impl Options {
     }
 
     /// Refuses what cannot be; to be asked of filled options.
-    pub fn check(&self) -> Result<(), Refusal> {
+    pub fn validate(&self) -> Result<(), Refusal> {
         let hour = 3_600_000;
         let bounds = [
             ("drain_timeout_ms", self.drain_timeout_ms, 1, 24 * hour),
@@ -101,9 +101,9 @@ impl Options {
             ("part_bytes", self.part_bytes, 5 << 20, 5 << 30),
             ("parallel_parts", self.parallel_parts.into(), 1, 256),
         ];
-        for (field, value, least, most) in bounds {
-            ensure((least..=most).contains(&value), || {
-                format!("options.{field}: {value} is not in {least} to {most}; choose a value in that range")
+        for (field, value, min, max) in bounds {
+            ensure((min..=max).contains(&value), || {
+                format!("options.{field}: {value} is not in {min} to {max}; choose a value in that range")
             })?;
         }
         ensure(FreezeUntil::try_from(self.freeze_until).is_ok(), || {
@@ -115,19 +115,19 @@ impl Options {
     }
 }
 
-impl Target {
+impl JobTarget {
     /// Whether it is a migration store, which hands out presigned URLs, and not a bucket.
-    pub fn is_store(&self) -> bool {
+    pub fn is_migration_store(&self) -> bool {
         !self.url.starts_with("s3://")
     }
 
     /// Refuses what cannot be a target, or what carries a secret.
-    pub fn check(&self) -> Result<(), Refusal> {
-        let (url, most) = (&self.url, limits::URL_BYTES_MAX);
+    pub fn validate(&self) -> Result<(), Refusal> {
+        let (url, max) = (&self.url, limits::URL_BYTES_MAX);
         ensure(!url.is_empty(), || {
             "target.url: empty; name s3://bucket/prefix or the http address of a migration store".to_owned()
         })?;
-        ensure(url.len() <= most, || format!("target.url: {} bytes, the limit is {most}", url.len()))?;
+        ensure(url.len() <= max, || format!("target.url: {} bytes, the limit is {max}", url.len()))?;
         let rest = ["s3://", "http://", "https://"].iter().find_map(|scheme| url.strip_prefix(scheme));
         let rest = rest.ok_or_else(|| {
             Refusal::invalid(
@@ -142,8 +142,8 @@ impl Target {
         let host = rest.split('/').next().unwrap_or_default();
         ensure(!host.is_empty(), || "target.url: names no bucket or host after the scheme".to_owned())?;
         let file = &self.credentials_file;
-        ensure(file.len() <= most && !file.contains('\0'), || {
-            format!("target.credentials_file: {} bytes, the limit is {most}, and no NUL", file.len())
+        ensure(file.len() <= max && !file.contains('\0'), || {
+            format!("target.credentials_file: {} bytes, the limit is {max}, and no NUL", file.len())
         })
     }
 }

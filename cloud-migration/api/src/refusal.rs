@@ -2,20 +2,20 @@
 
 use flotilla_types::EngineError;
 
-use crate::state::State;
+use crate::state::JobState;
 
 /// Why nothing was done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     /// For programs.
-    pub why: Why,
+    pub kind: RefusalKind,
     /// For people: names the field, the limit and the next step.
     pub message: String,
 }
 
 /// The kinds of [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum RefusalKind {
     /// A field is malformed or out of range.
     Invalid,
     /// There is no such migration, group or file.
@@ -23,7 +23,7 @@ pub enum Why {
     /// This migration is not over yet, and there is one at a time.
     Conflict(u64),
     /// It is over: nothing leaves a terminal state.
-    Terminal(State),
+    Terminal(JobState),
     /// Somebody else has claimed it, or been assigned, since.
     Fenced,
     /// Not in this state, or not yet.
@@ -34,7 +34,7 @@ pub enum Why {
 
 /// Why a command ended early.
 #[derive(Debug)]
-pub enum Stop {
+pub enum CommandError {
     /// It was refused.
     Refused(Refusal),
     /// The storage below failed.
@@ -43,28 +43,28 @@ pub enum Stop {
 
 impl Refusal {
     /// A refusal.
-    pub fn new(why: Why, message: impl Into<String>) -> Self {
-        Self { why, message: message.into() }
+    pub fn new(kind: RefusalKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
     }
 
     /// A malformed field.
     pub fn invalid(message: impl Into<String>) -> Self {
-        Self::new(Why::Invalid, message)
+        Self::new(RefusalKind::Invalid, message)
     }
 
     /// Not in this state.
     pub fn refused(message: impl Into<String>) -> Self {
-        Self::new(Why::Refused, message)
+        Self::new(RefusalKind::Refused, message)
     }
 }
 
-impl From<Refusal> for Stop {
+impl From<Refusal> for CommandError {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
 }
 
-impl From<EngineError> for Stop {
+impl From<EngineError> for CommandError {
     fn from(error: EngineError) -> Self {
         Self::Engine(error)
     }

@@ -12,7 +12,7 @@ use std::str::FromStr;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
-pub enum State {
+pub enum JobState {
     /// The record exists; nobody has begun.
     Init = 0,
     /// Moves are drained, the configuration is pinned, the groups are being frozen.
@@ -31,7 +31,7 @@ pub enum State {
 
 /// What may become of a migration that is asked to go from one state to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum Transition {
     /// The next state.
     Forward,
     /// The same state again: progress within it, or a retried command. Nothing to change.
@@ -42,43 +42,50 @@ pub enum Step {
     Terminal,
 }
 
-impl State {
+impl JobState {
     /// Every state, in the order of a migration that goes well, then the two ways it can end badly.
-    pub const ALL: [State; 7] =
-        [State::Init, State::Setup, State::Dump, State::Upload, State::Done, State::Error, State::Cancelled];
+    pub const ALL: [JobState; 7] = [
+        JobState::Init,
+        JobState::Setup,
+        JobState::Dump,
+        JobState::Upload,
+        JobState::Done,
+        JobState::Error,
+        JobState::Cancelled,
+    ];
 
     /// Whether nothing can follow.
     pub const fn is_terminal(self) -> bool {
-        matches!(self, State::Done | State::Error | State::Cancelled)
+        matches!(self, JobState::Done | JobState::Error | JobState::Cancelled)
     }
 
     /// What going from `self` to `next` means: the whole table of legal transitions.
-    pub const fn step(self, next: State) -> Step {
-        use State::{Cancelled, Done, Dump, Error, Init, Setup, Upload};
+    pub const fn transition_to(self, next: JobState) -> Transition {
+        use JobState::{Cancelled, Done, Dump, Error, Init, Setup, Upload};
         match (self, next) {
-            (Done | Error | Cancelled, _) => Step::Terminal,
-            (Init, Setup) | (Setup, Dump) | (Dump, Upload) | (Upload, Done) => Step::Forward,
-            (_, Error | Cancelled) => Step::Forward,
-            (Init, Init) | (Setup, Setup) | (Dump, Dump) | (Upload, Upload) => Step::Repeat,
-            _ => Step::Backward,
+            (Done | Error | Cancelled, _) => Transition::Terminal,
+            (Init, Setup) | (Setup, Dump) | (Dump, Upload) | (Upload, Done) => Transition::Forward,
+            (_, Error | Cancelled) => Transition::Forward,
+            (Init, Init) | (Setup, Setup) | (Dump, Dump) | (Upload, Upload) => Transition::Repeat,
+            _ => Transition::Backward,
         }
     }
 
     /// The name that people, the wire and the metrics use.
     pub const fn name(self) -> &'static str {
         match self {
-            State::Init => "init",
-            State::Setup => "setup",
-            State::Dump => "dump",
-            State::Upload => "upload",
-            State::Done => "done",
-            State::Error => "error",
-            State::Cancelled => "cancelled",
+            JobState::Init => "init",
+            JobState::Setup => "setup",
+            JobState::Dump => "dump",
+            JobState::Upload => "upload",
+            JobState::Done => "done",
+            JobState::Error => "error",
+            JobState::Cancelled => "cancelled",
         }
     }
 }
 
-impl fmt::Display for State {
+impl fmt::Display for JobState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -86,23 +93,23 @@ impl fmt::Display for State {
 
 /// A word that names no state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnknownState(String);
+pub struct UnknownStateError(String);
 
-impl fmt::Display for UnknownState {
+impl fmt::Display for UnknownStateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = State::ALL.map(State::name).join(", ");
+        let names = JobState::ALL.map(JobState::name).join(", ");
         write!(f, "unknown migration state {:?}: expected one of {names}", self.0)
     }
 }
 
-impl std::error::Error for UnknownState {}
+impl std::error::Error for UnknownStateError {}
 
-impl FromStr for State {
-    type Err = UnknownState;
+impl FromStr for JobState {
+    type Err = UnknownStateError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let known = Self::ALL.into_iter().find(|state| state.name() == text);
-        known.ok_or_else(|| UnknownState(text.to_owned()))
+        known.ok_or_else(|| UnknownStateError(text.to_owned()))
     }
 }
 
@@ -111,43 +118,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_leaves_a_terminal_state() {
-        for from in State::ALL.into_iter().filter(|state| state.is_terminal()) {
-            for to in State::ALL {
-                assert_eq!(from.step(to), Step::Terminal, "{from} -> {to}");
+    fn terminal_states_have_no_transitions() {
+        for from in JobState::ALL.into_iter().filter(|state| state.is_terminal()) {
+            for to in JobState::ALL {
+                assert_eq!(from.transition_to(to), Transition::Terminal, "{from} -> {to}");
             }
         }
     }
 
     #[test]
-    fn a_migration_that_goes_well_passes_every_state_once() {
-        let well = &State::ALL[..5];
-        for (i, from) in well.iter().enumerate() {
-            for (j, to) in well.iter().enumerate().filter(|_| !from.is_terminal()) {
+    fn states_advance_one_at_a_time() {
+        let happy_path = &JobState::ALL[..5];
+        for (i, from) in happy_path.iter().enumerate() {
+            for (j, to) in happy_path.iter().enumerate().filter(|_| !from.is_terminal()) {
                 let expected = match j.cast_signed() - i.cast_signed() {
-                    0 => Step::Repeat,
-                    1 => Step::Forward,
-                    _ => Step::Backward,
+                    0 => Transition::Repeat,
+                    1 => Transition::Forward,
+                    _ => Transition::Backward,
                 };
-                assert_eq!(from.step(*to), expected, "{from} -> {to}");
+                assert_eq!(from.transition_to(*to), expected, "{from} -> {to}");
             }
         }
     }
 
     #[test]
-    fn every_living_state_can_fail_and_can_be_cancelled() {
-        for from in State::ALL.into_iter().filter(|state| !state.is_terminal()) {
-            assert_eq!(from.step(State::Error), Step::Forward, "{from}");
-            assert_eq!(from.step(State::Cancelled), Step::Forward, "{from}");
+    fn non_terminal_states_can_fail_or_be_cancelled() {
+        for from in JobState::ALL.into_iter().filter(|state| !state.is_terminal()) {
+            assert_eq!(from.transition_to(JobState::Error), Transition::Forward, "{from}");
+            assert_eq!(from.transition_to(JobState::Cancelled), Transition::Forward, "{from}");
         }
     }
 
     #[test]
-    fn names_round_trip_and_other_words_are_refused_with_the_list() {
-        for state in State::ALL {
+    fn names_round_trip_and_unknown_name_lists_valid_ones() {
+        for state in JobState::ALL {
             assert_eq!(state.name().parse(), Ok(state));
         }
-        let refused = "paused".parse::<State>().expect_err("no such state").to_string();
+        let refused = "paused".parse::<JobState>().expect_err("no such state").to_string();
         assert!(refused.contains("paused") && refused.contains("cancelled"), "{refused}");
     }
 }

@@ -2,12 +2,12 @@
 
 use serde::Serialize;
 
-use crate::record::{Failure, Record, Undo};
+use crate::job::{CompensationKind, Job, JobFailure};
 
 /// A record for people.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[allow(missing_docs)] // The fields are named as in the record, which documents them.
-pub struct View {
+pub struct JobView {
     pub id: u64,
     pub external_id: String,
     pub attempt: u32,
@@ -68,7 +68,7 @@ pub struct GroupView {
     pub frozen: bool,
     pub frozen_index: u64,
     pub frozen_term: u64,
-    pub proven: bool,
+    pub freeze_verified: bool,
     pub files: u32,
     pub files_dumped: u32,
     pub files_done: u32,
@@ -89,30 +89,30 @@ pub struct FailureView {
 #[allow(missing_docs)]
 pub struct EventView {
     pub at: u64,
-    pub what: String,
+    pub description: String,
 }
 
-impl View {
+impl JobView {
     /// The view of a record.
-    pub fn of(record: &Record) -> Self {
-        let totals = record.totals();
-        let options = record.options.clone().unwrap_or_default();
+    pub fn from_job(job: &Job) -> Self {
+        let totals = job.totals();
+        let options = job.options.clone().unwrap_or_default();
         Self {
-            id: record.id,
-            external_id: record.external_id.clone(),
-            attempt: record.attempt,
-            retry_of: (record.retry_of > 0).then_some(record.retry_of),
-            files_of: (record.dump_of > 0).then_some(record.dump_of),
-            files_kept: record.kept,
-            state: record.state().name(),
-            progress: record.progress,
-            detail: record.detail.clone(),
-            target: record.target.as_ref().map(|target| target.url.clone()).unwrap_or_default(),
+            id: job.id,
+            external_id: job.external_id.clone(),
+            attempt: job.attempt,
+            retry_of: (job.retry_of > 0).then_some(job.retry_of),
+            files_of: (job.reuses_dump_of > 0).then_some(job.reuses_dump_of),
+            files_kept: job.files_kept,
+            state: job.state().name(),
+            progress: job.progress,
+            detail: job.detail.clone(),
+            target: job.target.as_ref().map(|target| target.url.clone()).unwrap_or_default(),
             freeze_until: options.freeze_until().name(),
-            owner: owner(record),
-            freeze: freeze(record),
-            paused: record.pauses,
-            groups: record.groups.iter().map(group).collect(),
+            owner: owner_view(job),
+            freeze: freeze_view(job),
+            paused: job.pauses_moves,
+            groups: job.groups.iter().map(group_view).collect(),
             files: totals.files,
             files_dumped: totals.files_dumped,
             files_done: totals.files_done,
@@ -121,61 +121,61 @@ impl View {
             bytes_files: totals.bytes_files,
             bytes_uploaded: totals.bytes_uploaded,
             rows: totals.rows,
-            cleanup_pending: pending(record),
-            error: record.error.as_ref().map(failure),
-            created_at: record.created_ms,
-            updated_at: record.updated_ms,
-            timeline: record
+            cleanup_pending: describe_pending_cleanup(job),
+            error: job.error.as_ref().map(failure_view),
+            created_at: job.created_ms,
+            updated_at: job.updated_ms,
+            timeline: job
                 .timeline
                 .iter()
-                .map(|event| EventView { at: event.at_ms, what: event.what.clone() })
+                .map(|event| EventView { at: event.at_ms, description: event.description.clone() })
                 .collect(),
         }
     }
 }
 
-fn owner(record: &Record) -> Option<OwnerView> {
-    let owner = record.owner?;
+fn owner_view(job: &Job) -> Option<OwnerView> {
+    let owner = job.owner?;
     Some(OwnerView { node: owner.node, epoch: owner.epoch, leased: owner.leased })
 }
 
-fn freeze(record: &Record) -> Option<FreezeView> {
-    let freeze = record.freeze?;
+fn freeze_view(job: &Job) -> Option<FreezeView> {
+    let freeze = job.freeze?;
     let since = |at_ms: u64| (at_ms > 0).then(|| at_ms.saturating_sub(freeze.started_ms));
     let (barrier_ms, read_only_ms) = (since(freeze.complete_ms), since(freeze.thawed_ms));
     Some(FreezeView { id: freeze.id, config: freeze.config, barrier_ms, read_only_ms })
 }
 
-fn group(group: &crate::record::Group) -> GroupView {
-    let ack = group.ack.unwrap_or_default();
+fn group_view(group_view: &crate::job::JobGroup) -> GroupView {
+    let ack = group_view.ack.unwrap_or_default();
     GroupView {
-        gid: group.gid,
-        node: group.node,
-        frozen: group.is_frozen(),
+        gid: group_view.gid,
+        node: group_view.node,
+        frozen: group_view.is_frozen(),
         frozen_index: ack.index,
         frozen_term: ack.term,
-        proven: group.proven,
-        files: group.planned,
-        files_dumped: group.dumped,
-        files_done: group.done,
+        freeze_verified: group_view.freeze_verified,
+        files: group_view.files_planned,
+        files_dumped: group_view.files_dumped,
+        files_done: group_view.files_done,
     }
 }
 
-fn failure(failure: &Failure) -> FailureView {
+fn failure_view(failure_view: &JobFailure) -> FailureView {
     FailureView {
-        code: failure.code.clone(),
-        phase: failure.phase().name(),
-        message: failure.message.clone(),
-        retryable: failure.retryable,
+        code: failure_view.code.clone(),
+        phase: failure_view.phase().name(),
+        message: failure_view.message.clone(),
+        retryable: failure_view.retryable,
     }
 }
 
 /// What is still to be undone, in words.
-pub fn pending(record: &Record) -> Vec<String> {
-    let words = |owed: &crate::record::Compensation| match owed.undo() {
-        Undo::Thaw => format!("thaw group {}", owed.of),
-        Undo::Local => format!("node {} removes its local files", owed.of),
-        Undo::Store => "tidy up at the object store".to_owned(),
+pub fn describe_pending_cleanup(job: &Job) -> Vec<String> {
+    let describe = |compensation: &crate::job::Compensation| match compensation.undo() {
+        CompensationKind::Thaw => format!("thaw group {}", compensation.id),
+        CompensationKind::CleanNode => format!("node {} removes its local files", compensation.id),
+        CompensationKind::CleanStore => "tidy up at the object store".to_owned(),
     };
-    record.compensations.iter().map(words).collect()
+    job.compensations.iter().map(describe).collect()
 }

@@ -19,23 +19,23 @@ pub enum Codec {
 }
 
 /// The bytes before a block's rows.
-pub const HEAD_BYTES: usize = 18;
+pub const BLOCK_HEADER_BYTES: usize = 18;
 /// A block ends after the row that fills it.
 pub const BLOCK_BYTES_MAX: usize = ROW_BYTES_MAX + (16 << 20);
 /// The greatest size that a header may name.
-pub const BLOCK_TARGET_MAX: u32 = 16 << 20;
+pub const BLOCK_TARGET_BYTES_MAX: u32 = 16 << 20;
 
 const ZSTD_LEVEL: i32 = 1;
-const STORED_AS_IS: u8 = 0;
+const STORED_UNCOMPRESSED: u8 = 0;
 const STORED_ZSTD: u8 = 1;
 
 /// Compresses blocks, keeping its memory between them.
-pub struct Packer {
+pub struct BlockCompressor {
     zstd: Option<zstd::bulk::Compressor<'static>>,
     stored: Vec<u8>,
 }
 
-impl Packer {
+impl BlockCompressor {
     /// For one file.
     pub fn new(codec: Codec) -> std::io::Result<Self> {
         let zstd = match codec {
@@ -46,23 +46,28 @@ impl Packer {
     }
 
     /// Gives a block's head and its stored bytes. What does not shrink is stored as it is.
-    pub fn pack<'a>(&'a mut self, raw: &'a [u8], rows: u32) -> std::io::Result<([u8; HEAD_BYTES], &'a [u8])> {
-        let mut shrunk = false;
+    pub fn compress<'a>(
+        &'a mut self,
+        raw: &'a [u8],
+        rows: u32,
+    ) -> std::io::Result<([u8; BLOCK_HEADER_BYTES], &'a [u8])> {
+        let mut is_smaller = false;
         if let Some(zstd) = &mut self.zstd {
             self.stored.clear();
             self.stored.reserve(zstd::zstd_safe::compress_bound(raw.len()));
             zstd.compress_to_buffer(raw, &mut self.stored)?;
-            shrunk = self.stored.len() < raw.len();
+            is_smaller = self.stored.len() < raw.len();
         }
-        let (codec, stored) = if shrunk { (STORED_ZSTD, &self.stored[..]) } else { (STORED_AS_IS, raw) };
-        Ok((head(codec, raw.len(), rows, stored), stored))
+        let (codec, stored) =
+            if is_smaller { (STORED_ZSTD, &self.stored[..]) } else { (STORED_UNCOMPRESSED, raw) };
+        Ok((encode_header(codec, raw.len(), rows, stored), stored))
     }
 }
 
-fn head(codec: u8, raw_bytes: usize, rows: u32, stored: &[u8]) -> [u8; HEAD_BYTES] {
+fn encode_header(codec: u8, raw_bytes: usize, rows: u32, stored: &[u8]) -> [u8; BLOCK_HEADER_BYTES] {
     let number =
         |bytes: usize| u32::try_from(bytes).expect("a block is shorter than BLOCK_BYTES_MAX").to_le_bytes();
-    let mut out = [0; HEAD_BYTES];
+    let mut out = [0; BLOCK_HEADER_BYTES];
     out[0] = Tag::Block as u8;
     out[1] = codec;
     out[2..6].copy_from_slice(&number(raw_bytes));
@@ -75,51 +80,56 @@ fn head(codec: u8, raw_bytes: usize, rows: u32, stored: &[u8]) -> [u8; HEAD_BYTE
 
 /// A block's head, as read.
 #[derive(Clone, Copy, Debug)]
-pub struct Head {
-    bytes: [u8; HEAD_BYTES],
+pub struct BlockHeader {
+    bytes: [u8; BLOCK_HEADER_BYTES],
 }
 
-impl Head {
+impl BlockHeader {
     /// Takes the bytes after checking that their lengths are possible.
-    pub fn new(bytes: [u8; HEAD_BYTES]) -> Result<Self, String> {
-        let head = Self { bytes };
-        let (raw, stored) = (head.raw_bytes(), head.stored_bytes());
+    pub fn new(bytes: [u8; BLOCK_HEADER_BYTES]) -> Result<Self, String> {
+        let header = Self { bytes };
+        let (raw, stored) = (header.raw_bytes(), header.stored_bytes());
         if raw > BLOCK_BYTES_MAX || stored > raw {
             return Err(format!("impossible lengths {raw} and {stored}"));
         }
-        Ok(head)
+        Ok(header)
     }
 
-    fn number(&self, at: usize) -> u32 {
-        u32::from_le_bytes([self.bytes[at], self.bytes[at + 1], self.bytes[at + 2], self.bytes[at + 3]])
+    fn u32_at(&self, offset: usize) -> u32 {
+        u32::from_le_bytes([
+            self.bytes[offset],
+            self.bytes[offset + 1],
+            self.bytes[offset + 2],
+            self.bytes[offset + 3],
+        ])
     }
 
     /// Bytes of its rows.
     pub fn raw_bytes(&self) -> usize {
-        self.number(2) as usize
+        self.u32_at(2) as usize
     }
 
     /// Bytes that follow the head.
     pub fn stored_bytes(&self) -> usize {
-        self.number(6) as usize
+        self.u32_at(6) as usize
     }
 
     /// How many rows it has.
     pub fn rows(&self) -> u32 {
-        self.number(10)
+        self.u32_at(10)
     }
 
     /// Checks and unpacks the stored bytes.
-    pub fn unpack(
+    pub fn decompress(
         &self,
         zstd: &mut zstd::bulk::Decompressor<'static>,
         stored: Vec<u8>,
     ) -> Result<Bytes, String> {
-        if checksum(&self.bytes[..14], &stored) != self.number(14) {
+        if checksum(&self.bytes[..14], &stored) != self.u32_at(14) {
             return Err("the checksum is wrong".to_owned());
         }
         let raw = match self.bytes[1] {
-            STORED_AS_IS => stored,
+            STORED_UNCOMPRESSED => stored,
             STORED_ZSTD => zstd
                 .decompress(&stored, self.raw_bytes())
                 .map_err(|error| format!("cannot decompress: {error}"))?,

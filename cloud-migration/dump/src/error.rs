@@ -5,7 +5,7 @@ use std::io;
 
 /// A part of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Place {
+pub enum FileSection {
     /// The first bytes: magic and header.
     Header,
     /// A block of rows, from 0.
@@ -16,7 +16,7 @@ pub enum Place {
     Footer,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for FileSection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Header => f.write_str("header"),
@@ -32,49 +32,49 @@ impl fmt::Display for Place {
 pub enum DumpError {
     /// The bytes are not those that were written.
     #[error(
-        "dump file {file}, {place}, at byte {offset}: {what}; the file is damaged, take it from another copy"
+        "dump file {file}, {section}, at byte {offset}: {reason}; the file is damaged, take it from another copy"
     )]
-    Damaged {
+    Corrupt {
         /// The file's name.
         file: String,
         /// The part.
-        place: Place,
+        section: FileSection,
         /// Where the part begins.
         offset: u64,
         /// What is wrong.
-        what: String,
+        reason: String,
     },
     /// The file ends where more must come.
     #[error(
-        "dump file {file}, {place}, at byte {offset}: the file ends here; it is cut short, take it from another copy"
+        "dump file {file}, {section}, at byte {offset}: the file ends here; it is cut short, take it from another copy"
     )]
     Truncated {
         /// The file's name.
         file: String,
         /// The part that is cut.
-        place: Place,
+        section: FileSection,
         /// Where the part begins.
         offset: u64,
     },
     /// A newer program wrote it.
     #[error(
-        "dump file {file}: format {found} is newer than {known}, the newest that this program reads; use a newer one"
+        "dump file {file}: format {found} is newer than {supported}, the newest that this program reads; use a newer one"
     )]
-    Newer {
+    UnsupportedFormat {
         /// The file's name.
         file: String,
         /// Its format.
         found: u32,
         /// The newest known here.
-        known: u32,
+        supported: u32,
     },
     /// What was given to the writer breaks the format's rules.
-    #[error("dump file {file}: {what}")]
-    Refused {
+    #[error("dump file {file}: {reason}")]
+    InvalidInput {
         /// The file's name.
         file: String,
         /// What is wrong.
-        what: String,
+        reason: String,
     },
     /// Reading or writing failed.
     #[error("dump file {file}: {source}")]
@@ -88,7 +88,7 @@ pub enum DumpError {
 
 impl DumpError {
     /// Whether the file's bytes are at fault, rather than the way to them.
-    pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Damaged { .. } | Self::Truncated { .. })
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, Self::Corrupt { .. } | Self::Truncated { .. })
     }
 }

@@ -31,7 +31,7 @@ pub const TAIL_MAGIC: [u8; 4] = *b"KVD.";
 pub const TAIL_BYTES: usize = 12;
 
 /// The tail's bytes.
-pub fn tail(footer_offset: u64) -> [u8; TAIL_BYTES] {
+pub fn encode_tail(footer_offset: u64) -> [u8; TAIL_BYTES] {
     let mut out = [0; TAIL_BYTES];
     out[..8].copy_from_slice(&footer_offset.to_le_bytes());
     out[8..].copy_from_slice(&TAIL_MAGIC);

@@ -45,13 +45,13 @@ mod varint;
 mod writer;
 
 pub use block::Codec;
-pub use error::{DumpError, Place};
+pub use error::{DumpError, FileSection};
 pub use footer::Footer;
 pub use header::{FORMAT, FileHeader, ShardFacts};
 pub use hex::{Digest, FileHasher};
 pub use index::IndexEntry;
 pub use manifest::{MANIFEST_NAME, Manifest, ManifestError, ManifestFile};
-pub use plan::{PLAN_NAME, Plan, PlannedFile};
+pub use plan::{DumpPlan, PLAN_NAME, PlannedFile};
 pub use position::Position;
 pub use reader::{Block, DumpReader};
 pub use row::{ROW_BYTES_MAX, Row, RowKind, RowRef};

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use super::header::FORMAT;
 use super::hex::Digest;
-use super::plan::range;
+use super::plan::position_range;
 use super::position::Position;
 use super::sums::Sums;
-use flotilla_cloud_migration_api::File;
-use flotilla_cloud_migration_api::Record;
+use flotilla_cloud_migration_api::DumpFile;
+use flotilla_cloud_migration_api::Job;
 
 /// The manifest's name below the prefix.
 pub const MANIFEST_NAME: &str = "MANIFEST.json";
@@ -75,46 +75,46 @@ pub enum ManifestError {
     NotDumped(String),
     /// It does not parse.
     #[error("{MANIFEST_NAME} does not parse: {0}; it is damaged or none of ours")]
-    Unreadable(String),
+    Malformed(String),
     /// A newer program wrote it.
     #[error(
         "{MANIFEST_NAME} has format {found}, newer than {FORMAT}, the newest that this program reads; use a newer one"
     )]
-    Newer {
+    UnsupportedFormat {
         /// Its format.
         found: u32,
     },
     /// What it says does not fit together.
     #[error("{MANIFEST_NAME} is wrong: {0}; it is damaged or was changed by hand")]
-    Wrong(String),
+    Inconsistent(String),
 }
 
 #[derive(Deserialize)]
-struct Version {
+struct FormatProbe {
     format: u32,
 }
 
 impl Manifest {
     /// The manifest as the record has it. Whoever builds it gets the same.
-    pub fn of(record: &Record, files: &[File]) -> Result<Self, ManifestError> {
-        let mut files = files.iter().map(ManifestFile::of).collect::<Result<Vec<_>, _>>()?;
+    pub fn from_job(job: &Job, files: &[DumpFile]) -> Result<Self, ManifestError> {
+        let mut files = files.iter().map(ManifestFile::from_file).collect::<Result<Vec<_>, _>>()?;
         files.sort_by(|a, b| (a.shard, &a.start).cmp(&(b.shard, &b.start)));
         let mut sums = Sums::default();
         files.iter().for_each(|file| sums.add(&file.sums));
         let manifest = Self {
             format: FORMAT,
-            cluster: record.cluster.clone(),
-            migration: record.id,
-            attempt: record.attempt,
-            shards: record.shards,
-            config: record.freeze.map_or(0, |freeze| freeze.config),
-            frozen_at_ms: record.freeze.map_or(0, |freeze| freeze.started_ms),
+            cluster: job.cluster.clone(),
+            migration: job.id,
+            attempt: job.attempt,
+            shards: job.shards,
+            config: job.freeze.map_or(0, |freeze| freeze.config),
+            frozen_at_ms: job.freeze.map_or(0, |freeze| freeze.started_ms),
             bytes: files.iter().map(|file| file.length).sum(),
             raw_bytes: files.iter().map(|file| file.raw_bytes).sum(),
             sums,
             files,
         };
-        manifest.check()?;
+        manifest.validate()?;
         Ok(manifest)
     }
 
@@ -125,66 +125,71 @@ impl Manifest {
 
     /// Reads its bytes, and takes nothing that does not fit together.
     pub fn from_json(bytes: &[u8]) -> Result<Self, ManifestError> {
-        let unreadable = |error: serde_json::Error| ManifestError::Unreadable(error.to_string());
+        let malformed = |error: serde_json::Error| ManifestError::Malformed(error.to_string());
         // The version first: what else a newer manifest says is not ours to judge.
-        let Version { format } = serde_json::from_slice(bytes).map_err(unreadable)?;
+        let FormatProbe { format } = serde_json::from_slice(bytes).map_err(malformed)?;
         if format > FORMAT {
-            return Err(ManifestError::Newer { found: format });
+            return Err(ManifestError::UnsupportedFormat { found: format });
         }
-        let manifest: Self = serde_json::from_slice(bytes).map_err(unreadable)?;
-        manifest.check()?;
+        let manifest: Self = serde_json::from_slice(bytes).map_err(malformed)?;
+        manifest.validate()?;
         Ok(manifest)
     }
 
     /// Sums are right, keys differ and stay below the prefix, and the ranges of each shard cover it without a gap.
-    fn check(&self) -> Result<(), ManifestError> {
-        let wrong = |what: String| Err(ManifestError::Wrong(what));
+    fn validate(&self) -> Result<(), ManifestError> {
+        let inconsistent = |reason: String| Err(ManifestError::Inconsistent(reason));
         let mut sums = Sums::default();
         let mut bytes = 0_u64;
         let mut keys = std::collections::BTreeSet::new();
         for file in &self.files {
             bytes = bytes.saturating_add(file.length);
             sums.add(&file.sums);
-            if !keys.insert(&file.key) || !is_safe(&file.key) {
-                return wrong(format!("the key {:?} is there twice, or leads out of the prefix", file.key));
+            if !keys.insert(&file.key) || !is_safe_key(&file.key) {
+                return inconsistent(format!(
+                    "the key {:?} is there twice, or leads out of the prefix",
+                    file.key
+                ));
             }
         }
         if sums != self.sums || bytes != self.bytes {
-            return wrong("the files' sums are not those of the whole".to_owned());
+            return inconsistent("the files' sums are not those of the whole".to_owned());
         }
-        let covered = self.covered()?;
-        match (0..self.shards).find(|shard| !covered.contains_key(shard)) {
-            Some(shard) => wrong(format!("shard {shard} has no file")),
-            None if covered.len() as u64 > u64::from(self.shards) => {
-                wrong("a file names an unknown shard".to_owned())
+        let ends = self.shard_ends()?;
+        match (0..self.shards).find(|shard| !ends.contains_key(shard)) {
+            Some(shard) => inconsistent(format!("shard {shard} has no file")),
+            None if ends.len() as u64 > u64::from(self.shards) => {
+                inconsistent("a file names an unknown shard".to_owned())
             }
             None => Ok(()),
         }
     }
 
     /// Where each shard's last file ends.
-    fn covered(&self) -> Result<BTreeMap<u32, &Option<Position>>, ManifestError> {
-        let mut covered: BTreeMap<u32, &Option<Position>> = BTreeMap::new();
+    fn shard_ends(&self) -> Result<BTreeMap<u32, &Option<Position>>, ManifestError> {
+        let mut ends: BTreeMap<u32, &Option<Position>> = BTreeMap::new();
         for file in &self.files {
-            let start = match covered.get(&file.shard) {
+            let start = match ends.get(&file.shard) {
                 None => Some(&Position::START),
                 Some(end) => end.as_ref(),
             };
             if start != Some(&file.start) {
-                let what = format!("{} does not begin where the file before it ends", file.key);
-                return Err(ManifestError::Wrong(what));
+                let reason = format!("{} does not begin where the file before it ends", file.key);
+                return Err(ManifestError::Inconsistent(reason));
             }
-            covered.insert(file.shard, &file.end);
+            ends.insert(file.shard, &file.end);
         }
-        match covered.iter().find(|(_, end)| end.is_some()) {
-            Some((shard, _)) => Err(ManifestError::Wrong(format!("the end of shard {shard} has no file"))),
-            None => Ok(covered),
+        match ends.iter().find(|(_, end)| end.is_some()) {
+            Some((shard, _)) => {
+                Err(ManifestError::Inconsistent(format!("the end of shard {shard} has no file")))
+            }
+            None => Ok(ends),
         }
     }
 }
 
 /// Whether a key is a plain path below the prefix.
-fn is_safe(key: &str) -> bool {
+fn is_safe_key(key: &str) -> bool {
     key.split('/').all(|part| !part.is_empty() && part != "." && part != "..")
         && key.bytes().all(|byte| byte.is_ascii_graphic())
 }
@@ -198,20 +203,20 @@ impl ManifestFile {
     /// Reads them, as those of a dump of so many shards.
     pub fn from_json(bytes: &[u8], shards: u32) -> Result<Self, ManifestError> {
         let file: Self =
-            serde_json::from_slice(bytes).map_err(|error| ManifestError::Unreadable(error.to_string()))?;
-        if !is_safe(&file.key) || file.shard >= shards {
-            let what = format!("{:?} leads out of the prefix, or is of none of {shards} shards", file.key);
-            return Err(ManifestError::Wrong(what));
+            serde_json::from_slice(bytes).map_err(|error| ManifestError::Malformed(error.to_string()))?;
+        if !is_safe_key(&file.key) || file.shard >= shards {
+            let reason = format!("{:?} leads out of the prefix, or is of none of {shards} shards", file.key);
+            return Err(ManifestError::Inconsistent(reason));
         }
         Ok(file)
     }
 
-    fn of(file: &File) -> Result<Self, ManifestError> {
+    fn from_file(file: &DumpFile) -> Result<Self, ManifestError> {
         let missing = || ManifestError::NotDumped(file.key.clone());
-        let dumped = file.dumped.as_ref().ok_or_else(missing)?;
+        let dumped = file.meta.as_ref().ok_or_else(missing)?;
         let blake3 = dumped.blake3.as_ref().try_into().map(Digest).map_err(|_| missing())?;
         let sums = Sums::from_bytes(&dumped.row_checksum).ok_or_else(missing)?;
-        let (start, end) = range(file);
+        let (start, end) = position_range(file);
         Ok(Self {
             key: file.key.clone(),
             gid: file.gid,

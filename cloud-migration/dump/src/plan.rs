@@ -4,15 +4,15 @@ use serde::{Deserialize, Serialize};
 
 use super::header::FORMAT;
 use super::position::Position;
-use flotilla_cloud_migration_api::File;
-use flotilla_cloud_migration_api::Record;
+use flotilla_cloud_migration_api::DumpFile;
+use flotilla_cloud_migration_api::Job;
 
 /// The plan's name in the folder of its migration.
 pub const PLAN_NAME: &str = "plan.json";
 
 /// What is to be dumped.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Plan {
+pub struct DumpPlan {
     /// The format's version.
     pub format: u32,
     /// The cluster.
@@ -48,18 +48,18 @@ pub struct PlannedFile {
     pub bytes: u64,
 }
 
-impl Plan {
+impl DumpPlan {
     /// The plan as the record has it. Whoever builds it gets the same.
-    pub fn of(record: &Record, files: &[File]) -> Self {
+    pub fn from_job(job: &Job, files: &[DumpFile]) -> Self {
         Self {
             format: FORMAT,
-            cluster: record.cluster.clone(),
-            migration: record.id,
-            attempt: record.attempt,
-            shards: record.shards,
-            config: record.freeze.map_or(0, |freeze| freeze.config),
-            frozen_at_ms: record.freeze.map_or(0, |freeze| freeze.started_ms),
-            files: files.iter().map(PlannedFile::of).collect(),
+            cluster: job.cluster.clone(),
+            migration: job.id,
+            attempt: job.attempt,
+            shards: job.shards,
+            config: job.freeze.map_or(0, |freeze| freeze.config),
+            frozen_at_ms: job.freeze.map_or(0, |freeze| freeze.started_ms),
+            files: files.iter().map(PlannedFile::from_file).collect(),
         }
     }
 
@@ -70,8 +70,8 @@ impl Plan {
 }
 
 impl PlannedFile {
-    fn of(file: &File) -> Self {
-        let (start, end) = range(file);
+    fn from_file(file: &DumpFile) -> Self {
+        let (start, end) = position_range(file);
         Self {
             key: file.key.clone(),
             gid: file.gid,
@@ -84,7 +84,7 @@ impl PlannedFile {
 }
 
 /// A file's range; in the record an empty end means that there is none.
-pub(super) fn range(file: &File) -> (Position, Option<Position>) {
+pub(super) fn position_range(file: &DumpFile) -> (Position, Option<Position>) {
     let end = (!file.end.is_empty()).then(|| Position(file.end.to_vec()));
     (Position(file.begin.to_vec()), end)
 }

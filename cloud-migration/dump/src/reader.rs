@@ -5,9 +5,9 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::block::{HEAD_BYTES, Head};
-use super::error::{DumpError, Place};
-use super::footer::{Footer, TAIL_BYTES, tail};
+use super::block::{BLOCK_HEADER_BYTES, BlockHeader};
+use super::error::{DumpError, FileSection};
+use super::footer::{Footer, TAIL_BYTES, encode_tail};
 use super::header::{FORMAT, FileHeader, MAGIC};
 use super::hex::FileHasher;
 use super::index::{self, IndexEntry};
@@ -15,7 +15,7 @@ use super::position::Position;
 use super::row::{self, Row};
 use super::section::{FRAME_BYTES, SECTION_BYTES_MAX, Tag, checksum};
 use super::sums::Sums;
-use super::writer::{FileSummary, is_before, remember};
+use super::writer::{FileSummary, is_before, set_position};
 
 /// One block, checked.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,7 +31,7 @@ pub struct Block {
 /// Blocks are checked one by one, the file only at its end: rows may be used at once where they can be taken back, and the
 /// file is whole when [`next_block`](Self::next_block) has answered none.
 pub struct DumpReader<R> {
-    input: Input<R>,
+    input: HashingReader<R>,
     header: FileHeader,
     zstd: zstd::bulk::Decompressor<'static>,
     index: Vec<IndexEntry>,
@@ -45,7 +45,7 @@ pub struct DumpReader<R> {
 impl<R: Read> DumpReader<R> {
     /// Reads the header; `name` is for errors.
     pub fn new(input: R, name: impl Into<String>) -> Result<Self, DumpError> {
-        let mut input = Input::new(input, name.into());
+        let mut input = HashingReader::new(input, name.into());
         let header = read_header(&mut input)?;
         let zstd = zstd::bulk::Decompressor::new()
             .map_err(|source| DumpError::Io { file: input.name.clone(), source })?;
@@ -73,15 +73,15 @@ impl<R: Read> DumpReader<R> {
             return Ok(None);
         }
         let number = self.index.len() as u64;
-        self.input.begin(Place::Block(number));
-        let [tag] = self.input.array()?;
+        self.input.begin_section(FileSection::Block(number));
+        let [tag] = self.input.read_array()?;
         if tag == Tag::Block as u8 {
-            return self.block(number).map(Some);
+            return self.read_block(number).map(Some);
         }
         if tag != Tag::Index as u8 {
-            return Err(self.input.damaged("no block and no index begins here"));
+            return Err(self.input.corrupt("no block and no index begins here"));
         }
-        self.input.place = Place::Index;
+        self.input.section = FileSection::Index;
         self.check_index(tag)?;
         self.summary = Some(self.check_footer()?);
         Ok(None)
@@ -98,16 +98,17 @@ impl<R: Read> DumpReader<R> {
         Ok(self.summary.expect("next_block answers none only after setting it"))
     }
 
-    fn block(&mut self, number: u64) -> Result<Block, DumpError> {
-        let offset = self.input.section;
-        let mut bytes = [0; HEAD_BYTES];
+    fn read_block(&mut self, number: u64) -> Result<Block, DumpError> {
+        let offset = self.input.section_offset;
+        let mut bytes = [0; BLOCK_HEADER_BYTES];
         bytes[0] = Tag::Block as u8;
-        self.input.fill(&mut bytes[1..])?;
-        let head = Head::new(bytes).map_err(|what| self.input.damaged(what))?;
-        let stored = self.input.vec(head.stored_bytes())?;
-        let raw = head.unpack(&mut self.zstd, stored).map_err(|what| self.input.damaged(what))?;
-        let rows = self.rows(&raw, head.rows())?;
-        let Some(first) = rows.first() else { return Err(self.input.damaged("it has no rows")) };
+        self.input.read_exact(&mut bytes[1..])?;
+        let block_header = BlockHeader::new(bytes).map_err(|reason| self.input.corrupt(reason))?;
+        let stored = self.input.read_vec(block_header.stored_bytes())?;
+        let raw =
+            block_header.decompress(&mut self.zstd, stored).map_err(|reason| self.input.corrupt(reason))?;
+        let rows = self.decode_rows(&raw, block_header.rows())?;
+        let Some(first) = rows.first() else { return Err(self.input.corrupt("it has no rows")) };
         let first = Position::of(first.kind, &first.key);
         if self.smallest.is_none() {
             self.smallest = Some(first.clone());
@@ -118,29 +119,29 @@ impl<R: Read> DumpReader<R> {
         Ok(Block { number, rows })
     }
 
-    fn rows(&mut self, raw: &Bytes, count: u32) -> Result<Vec<Row>, DumpError> {
+    fn decode_rows(&mut self, raw: &Bytes, count: u32) -> Result<Vec<Row>, DumpError> {
         // A row takes at least five bytes, so a count that lies cannot make this large.
         let mut rows = Vec::with_capacity((count as usize).min(raw.len() / 5));
-        let mut at = 0;
-        while at < raw.len() {
-            let Some((row, next)) = row::decode(raw, at) else {
-                return Err(self.input.damaged(format!("row {} does not decode", rows.len())));
+        let mut offset = 0;
+        while offset < raw.len() {
+            let Some((row, next)) = row::decode(raw, offset) else {
+                return Err(self.input.corrupt(format!("row {} does not decode", rows.len())));
             };
-            if let Some(what) = self.misplaced(&row) {
-                return Err(self.input.damaged(format!("row {} {what}", rows.len())));
+            if let Some(reason) = self.order_violation(&row) {
+                return Err(self.input.corrupt(format!("row {} {reason}", rows.len())));
             }
-            self.sums.add_encoded(row.as_ref(), &raw[at..next]);
-            remember(&mut self.last, row.as_ref());
+            self.sums.add_encoded(row.as_ref(), &raw[offset..next]);
+            set_position(&mut self.last, row.as_ref());
             rows.push(row);
-            at = next;
+            offset = next;
         }
         if rows.len() != count as usize {
-            return Err(self.input.damaged(format!("{} rows instead of {count}", rows.len())));
+            return Err(self.input.corrupt(format!("{} rows instead of {count}", rows.len())));
         }
         Ok(rows)
     }
 
-    fn misplaced(&self, row: &Row) -> Option<&'static str> {
+    fn order_violation(&self, row: &Row) -> Option<&'static str> {
         let FileHeader { start, end, .. } = &self.header;
         if self.last.as_ref().is_some_and(|last| !is_before(last, row.as_ref())) {
             return Some("does not come after the one before it");
@@ -151,22 +152,22 @@ impl<R: Read> DumpReader<R> {
     }
 
     fn check_index(&mut self, tag: u8) -> Result<(), DumpError> {
-        let payload = self.input.section_payload(tag)?;
+        let payload = self.input.read_section_payload(tag)?;
         if index::decode(&payload).is_none_or(|entries| entries != self.index) {
-            return Err(self.input.damaged("it does not list the blocks that were read"));
+            return Err(self.input.corrupt("it does not list the blocks that were read"));
         }
         Ok(())
     }
 
     fn check_footer(&mut self) -> Result<FileSummary, DumpError> {
-        let index_offset = self.input.section;
+        let index_offset = self.input.section_offset;
         let blake3 = self.input.hasher.digest();
-        self.input.begin(Place::Footer);
-        let [tag] = self.input.array()?;
+        self.input.begin_section(FileSection::Footer);
+        let [tag] = self.input.read_array()?;
         if tag != Tag::Footer as u8 {
-            return Err(self.input.damaged("no footer begins here"));
+            return Err(self.input.corrupt("no footer begins here"));
         }
-        let found: Footer = self.input.json(tag)?;
+        let found: Footer = self.input.read_json(tag)?;
         let expected = Footer {
             blocks: self.index.len() as u64,
             index_offset,
@@ -177,13 +178,13 @@ impl<R: Read> DumpReader<R> {
             blake3,
         };
         if found != expected {
-            return Err(self.input.damaged("it does not describe what was read"));
+            return Err(self.input.corrupt("it does not describe what was read"));
         }
-        let footer_offset = self.input.section;
-        if self.input.array::<TAIL_BYTES>()? != tail(footer_offset) {
-            return Err(self.input.damaged("the tail is wrong"));
+        let footer_offset = self.input.section_offset;
+        if self.input.read_array::<TAIL_BYTES>()? != encode_tail(footer_offset) {
+            return Err(self.input.corrupt("the tail is wrong"));
         }
-        self.input.end()?;
+        self.input.expect_eof()?;
         Ok(FileSummary {
             length: self.input.offset,
             blake3: self.input.hasher.digest(),
@@ -194,121 +195,136 @@ impl<R: Read> DumpReader<R> {
     }
 }
 
-fn read_header<R: Read>(input: &mut Input<R>) -> Result<FileHeader, DumpError> {
-    if input.array::<8>()? != MAGIC {
-        return Err(input.damaged("this is no dump file"));
+fn read_header<R: Read>(input: &mut HashingReader<R>) -> Result<FileHeader, DumpError> {
+    if input.read_array::<8>()? != MAGIC {
+        return Err(input.corrupt("this is no dump file"));
     }
-    let [tag] = input.array()?;
+    let [tag] = input.read_array()?;
     if tag != Tag::Header as u8 {
-        return Err(input.damaged("no header begins here"));
+        return Err(input.corrupt("no header begins here"));
     }
-    let payload = input.section_payload(tag)?;
+    let payload = input.read_section_payload(tag)?;
     // The version first: what else a newer header says is not ours to judge.
-    let Version { format } = input.decode(&payload)?;
+    let FormatProbe { format } = input.decode(&payload)?;
     if format > FORMAT {
-        return Err(DumpError::Newer { file: input.name.clone(), found: format, known: FORMAT });
+        return Err(DumpError::UnsupportedFormat {
+            file: input.name.clone(),
+            found: format,
+            supported: FORMAT,
+        });
     }
     input.decode(&payload)
 }
 
 #[derive(serde::Deserialize)]
-struct Version {
+struct FormatProbe {
     format: u32,
 }
 
 /// The file's bytes, with where we are in it.
-struct Input<R> {
+struct HashingReader<R> {
     input: R,
     name: String,
-    place: Place,
+    section: FileSection,
     /// Where the present section begins.
-    section: u64,
+    section_offset: u64,
     /// Where the next byte is.
     offset: u64,
     hasher: FileHasher,
 }
 
-impl<R: Read> Input<R> {
+impl<R: Read> HashingReader<R> {
     fn new(input: R, name: String) -> Self {
-        Self { input, name, place: Place::Header, section: 0, offset: 0, hasher: FileHasher::default() }
-    }
-
-    fn begin(&mut self, place: Place) {
-        self.place = place;
-        self.section = self.offset;
-    }
-
-    fn damaged(&self, what: impl Into<String>) -> DumpError {
-        DumpError::Damaged {
-            file: self.name.clone(),
-            place: self.place,
-            offset: self.section,
-            what: what.into(),
+        Self {
+            input,
+            name,
+            section: FileSection::Header,
+            section_offset: 0,
+            offset: 0,
+            hasher: FileHasher::default(),
         }
     }
 
-    fn failed(&self, source: io::Error) -> DumpError {
+    fn begin_section(&mut self, section: FileSection) {
+        self.section = section;
+        self.section_offset = self.offset;
+    }
+
+    fn corrupt(&self, reason: impl Into<String>) -> DumpError {
+        DumpError::Corrupt {
+            file: self.name.clone(),
+            section: self.section,
+            offset: self.section_offset,
+            reason: reason.into(),
+        }
+    }
+
+    fn io_error(&self, source: io::Error) -> DumpError {
         if source.kind() == io::ErrorKind::UnexpectedEof {
-            return DumpError::Truncated { file: self.name.clone(), place: self.place, offset: self.section };
+            return DumpError::Truncated {
+                file: self.name.clone(),
+                section: self.section,
+                offset: self.section_offset,
+            };
         }
         DumpError::Io { file: self.name.clone(), source }
     }
 
-    fn fill(&mut self, bytes: &mut [u8]) -> Result<(), DumpError> {
-        self.input.read_exact(bytes).map_err(|source| self.failed(source))?;
-        self.taken(bytes);
+    fn read_exact(&mut self, bytes: &mut [u8]) -> Result<(), DumpError> {
+        self.input.read_exact(bytes).map_err(|source| self.io_error(source))?;
+        self.advance(bytes);
         Ok(())
     }
 
-    fn taken(&mut self, bytes: &[u8]) {
+    fn advance(&mut self, bytes: &[u8]) {
         self.hasher.update(bytes);
         self.offset += bytes.len() as u64;
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], DumpError> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], DumpError> {
         let mut bytes = [0; N];
-        self.fill(&mut bytes)?;
+        self.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 
     // Grows with what really comes, so a damaged length takes no memory.
-    fn vec(&mut self, length: usize) -> Result<Vec<u8>, DumpError> {
+    fn read_vec(&mut self, length: usize) -> Result<Vec<u8>, DumpError> {
         let mut bytes = Vec::with_capacity(length.min(2 << 20));
         let read = self.input.by_ref().take(length as u64).read_to_end(&mut bytes);
-        if read.map_err(|source| self.failed(source))? < length {
-            return Err(self.failed(io::ErrorKind::UnexpectedEof.into()));
+        if read.map_err(|source| self.io_error(source))? < length {
+            return Err(self.io_error(io::ErrorKind::UnexpectedEof.into()));
         }
-        self.taken(&bytes);
+        self.advance(&bytes);
         Ok(bytes)
     }
 
-    fn section_payload(&mut self, tag: u8) -> Result<Vec<u8>, DumpError> {
-        let frame: [u8; FRAME_BYTES - 1] = self.array()?;
+    fn read_section_payload(&mut self, tag: u8) -> Result<Vec<u8>, DumpError> {
+        let frame: [u8; FRAME_BYTES - 1] = self.read_array()?;
         let [a, b, c, d, crc @ ..] = frame;
         let length = u32::from_le_bytes([a, b, c, d]) as usize;
         if length > SECTION_BYTES_MAX {
-            return Err(self.damaged(format!("an impossible length of {length} bytes")));
+            return Err(self.corrupt(format!("an impossible length of {length} bytes")));
         }
-        let payload = self.vec(length)?;
+        let payload = self.read_vec(length)?;
         if checksum(&[tag, a, b, c, d], &payload) != u32::from_le_bytes(crc) {
-            return Err(self.damaged("the checksum is wrong"));
+            return Err(self.corrupt("the checksum is wrong"));
         }
         Ok(payload)
     }
 
     fn decode<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, DumpError> {
-        serde_json::from_slice(payload).map_err(|error| self.damaged(format!("it does not parse: {error}")))
+        serde_json::from_slice(payload).map_err(|error| self.corrupt(format!("it does not parse: {error}")))
     }
 
-    fn json<T: DeserializeOwned>(&mut self, tag: u8) -> Result<T, DumpError> {
-        let payload = self.section_payload(tag)?;
+    fn read_json<T: DeserializeOwned>(&mut self, tag: u8) -> Result<T, DumpError> {
+        let payload = self.read_section_payload(tag)?;
         self.decode(&payload)
     }
 
-    fn end(&mut self) -> Result<(), DumpError> {
-        let more = self.input.read(&mut [0]).map_err(|source| self.failed(source))?;
+    fn expect_eof(&mut self) -> Result<(), DumpError> {
+        let more = self.input.read(&mut [0]).map_err(|source| self.io_error(source))?;
         if more > 0 {
-            return Err(self.damaged("bytes follow the end"));
+            return Err(self.corrupt("bytes follow the end"));
         }
         Ok(())
     }

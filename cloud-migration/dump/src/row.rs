@@ -18,7 +18,7 @@ pub enum RowKind {
 }
 
 impl RowKind {
-    fn of_byte(byte: u8) -> Option<Self> {
+    fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             0 => Some(Self::Data),
             1 => Some(Self::Session),
@@ -83,10 +83,10 @@ impl RowRef<'_> {
     }
 }
 
-/// Takes the row that begins at byte `at` of a block. Answers where the next one begins. None: no row begins there.
-pub(super) fn decode(block: &Bytes, at: usize) -> Option<(Row, usize)> {
-    let mut input = block.get(at..)?;
-    let kind = RowKind::of_byte(*input.split_off_first()?)?;
+/// Takes the row that begins at byte `offset` of a block. Answers where the next one begins. None: no row begins there.
+pub(super) fn decode(block: &Bytes, offset: usize) -> Option<(Row, usize)> {
+    let mut input = block.get(offset..)?;
+    let kind = RowKind::from_byte(*input.split_off_first()?)?;
     let key = take_bytes(block, &mut input)?;
     let (version, expires_at_ms) = (varint::take(&mut input)?, varint::take(&mut input)?);
     let value = take_bytes(block, &mut input)?;

@@ -60,11 +60,11 @@ impl Sums {
     /// Adds one row whose bytes are at hand.
     pub(super) fn add_encoded(&mut self, row: RowRef<'_>, encoded: &[u8]) {
         let checksum = Checksum(xxh3_128(encoded));
-        let of_kind = match row.kind {
+        let sum = match row.kind {
             RowKind::Data => &mut self.data,
             RowKind::Session => &mut self.sessions,
         };
-        of_kind.add(&RowSum { rows: 1, bytes: row.logical_bytes(), checksum });
+        sum.add(&RowSum { rows: 1, bytes: row.logical_bytes(), checksum });
     }
 
     /// The sum over two sets of rows.
@@ -118,11 +118,11 @@ impl Serialize for Checksum {
 impl<'de> Deserialize<'de> for Checksum {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let wrong =
+        let invalid =
             || de::Error::custom(format!("{text:?} is no checksum: 32 hexadecimal digits are expected"));
         if text.len() != 32 {
-            return Err(wrong());
+            return Err(invalid());
         }
-        u128::from_str_radix(&text, 16).map(Self).map_err(|_| wrong())
+        u128::from_str_radix(&text, 16).map(Self).map_err(|_| invalid())
     }
 }

@@ -46,7 +46,7 @@ fn read(bytes: impl Read) -> Result<(Rows, FileSummary), DumpError> {
     Ok((rows, reader.summary().unwrap().clone()))
 }
 
-fn some_rows(count: u32) -> Rows {
+fn sample_rows(count: u32) -> Rows {
     let data = (0..count).map(|n| {
         let value = format!("value {n} ").repeat(1 + n as usize % 7).into_bytes();
         (
@@ -60,28 +60,28 @@ fn some_rows(count: u32) -> Rows {
 }
 
 fn any_rows() -> impl Strategy<Value = Rows> {
-    let bytes = |most| prop::collection::vec(any::<u8>(), 0..most);
+    let bytes = |len_max| prop::collection::vec(any::<u8>(), 0..len_max);
     let kind = prop_oneof![Just(RowKind::Data), Just(RowKind::Session)];
     prop::collection::btree_map((kind, bytes(20)), (any::<u64>(), any::<u64>(), bytes(200)), 0..60)
 }
 
 /// Gives one byte at a time, as a slow connection may.
-struct Trickle<'a>(&'a [u8]);
+struct OneByteReader<'a>(&'a [u8]);
 
-impl Read for Trickle<'_> {
+impl Read for OneByteReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let some = out.len().min(1);
-        self.0.read(&mut out[..some])
+        let len = out.len().min(1);
+        self.0.read(&mut out[..len])
     }
 }
 
 proptest! {
     #[test]
-    fn rows_come_back(rows in any_rows(), zstd: bool, block_bytes in 1_u32..2_000) {
+    fn rows_round_trip(rows in any_rows(), zstd: bool, block_bytes in 1_u32..2_000) {
         let codec = if zstd { Codec::Zstd } else { Codec::None };
         let (bytes, written) = write(header(codec, block_bytes), &rows);
-        let (again, read) = read(Trickle(&bytes)).unwrap();
-        prop_assert_eq!(&again, &rows);
+        let (decoded, read) = read(OneByteReader(&bytes)).unwrap();
+        prop_assert_eq!(&decoded, &rows);
         prop_assert_eq!(&read, &written);
         prop_assert_eq!(read.length, bytes.len() as u64);
         prop_assert_eq!(read.blake3, Digest::of(&bytes));
@@ -91,7 +91,7 @@ proptest! {
 
     // However the rows are cut into files, the sums over all files are the same; and the same file twice has the same bytes.
     #[test]
-    fn cuts_do_not_change_sums(rows in any_rows(), cut in prop::collection::vec(any::<u8>(), 0..3)) {
+    fn sums_do_not_depend_on_file_boundaries(rows in any_rows(), cut in prop::collection::vec(any::<u8>(), 0..3)) {
         let (whole, all) = write(header(Codec::Zstd, 500), &rows);
         prop_assert_eq!(&write(header(Codec::Zstd, 500), &rows).0, &whole);
         let at = Position(cut);
@@ -103,24 +103,24 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_refused_and_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300), after_magic: bool) {
-        let (file, _) = write(header(Codec::Zstd, 500), &some_rows(3));
+    fn arbitrary_bytes_are_rejected_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), after_magic: bool) {
+        let (file, _) = write(header(Codec::Zstd, 500), &sample_rows(3));
         let bytes = if after_magic { [&file[..file.len() / 2], &bytes].concat() } else { bytes };
         prop_assert!(read(&bytes[..]).is_err());
     }
 }
 
 #[test]
-fn every_flipped_byte_is_found_and_named() {
-    let (bytes, summary) = write(header(Codec::Zstd, 2_000), &some_rows(100));
+fn every_flipped_byte_is_detected_and_located() {
+    let (bytes, summary) = write(header(Codec::Zstd, 2_000), &sample_rows(100));
     assert!(summary.blocks >= 3, "{summary:?}");
     let mut blocks = std::collections::BTreeSet::new();
     for at in 0..bytes.len() {
-        let mut damaged = bytes.clone();
-        damaged[at] ^= 0x10;
-        let error = read(&damaged[..]).expect_err(&format!("byte {at} was flipped and nobody noticed"));
+        let mut corrupted = bytes.clone();
+        corrupted[at] ^= 0x10;
+        let error = read(&corrupted[..]).expect_err(&format!("byte {at} was flipped and nobody noticed"));
         assert!(error.to_string().contains("f.kvd"), "{error}");
-        if let DumpError::Damaged { place: Place::Block(number), offset, .. } = error {
+        if let DumpError::Corrupt { section: FileSection::Block(number), offset, .. } = error {
             assert!(offset <= at as u64, "block {number} at {offset} begins after byte {at}");
             blocks.insert(number);
         }
@@ -129,19 +129,22 @@ fn every_flipped_byte_is_found_and_named() {
 }
 
 #[test]
-fn every_truncation_is_found_and_named() {
-    let (bytes, _) = write(header(Codec::Zstd, 2_000), &some_rows(100));
+fn every_truncation_is_detected() {
+    let (bytes, _) = write(header(Codec::Zstd, 2_000), &sample_rows(100));
     for length in 0..bytes.len() {
         let error = read(&bytes[..length]).expect_err(&format!("{length} bytes are not the whole file"));
-        assert!(matches!(error, DumpError::Truncated { .. }) && error.is_damage(), "at {length}: {error}");
+        assert!(
+            matches!(error, DumpError::Truncated { .. }) && error.is_corruption(),
+            "at {length}: {error}"
+        );
     }
     let longer = [&bytes[..], b"x"].concat();
-    assert!(matches!(read(&longer[..]), Err(DumpError::Damaged { place: Place::Footer, .. })));
+    assert!(matches!(read(&longer[..]), Err(DumpError::Corrupt { section: FileSection::Footer, .. })));
 }
 
 #[test]
-fn blocks_that_changed_places_are_found() {
-    let (bytes, summary) = write(header(Codec::None, 100), &some_rows(20));
+fn swapped_or_missing_blocks_are_detected() {
+    let (bytes, summary) = write(header(Codec::None, 100), &sample_rows(20));
     let starts: Vec<usize> = block_starts(&bytes, summary.blocks as usize);
     let swapped = [
         &bytes[..starts[0]],
@@ -151,10 +154,10 @@ fn blocks_that_changed_places_are_found() {
     ]
     .concat();
     let error = read(&swapped[..]).unwrap_err();
-    assert!(matches!(error, DumpError::Damaged { place: Place::Block(1), .. }), "{error}");
+    assert!(matches!(error, DumpError::Corrupt { section: FileSection::Block(1), .. }), "{error}");
     let dropped = [&bytes[..starts[1]], &bytes[starts[2]..]].concat();
     let error = read(&dropped[..]).unwrap_err();
-    assert!(matches!(error, DumpError::Damaged { place: Place::Index, .. }), "{error}");
+    assert!(matches!(error, DumpError::Corrupt { section: FileSection::Index, .. }), "{error}");
 }
 
 /// Where the first blocks begin, from their heads.
@@ -164,14 +167,14 @@ fn block_starts(bytes: &[u8], blocks: usize) -> Vec<usize> {
     for block in 0..blocks {
         let at = starts[block];
         let stored = u32::from_le_bytes(bytes[at + 6..at + 10].try_into().unwrap()) as usize;
-        starts.push(at + block::HEAD_BYTES + stored);
+        starts.push(at + block::BLOCK_HEADER_BYTES + stored);
     }
     starts
 }
 
 #[test]
-fn a_file_that_travels_without_its_manifest_is_checked_by_itself() {
-    let (_, summary) = write(header(Codec::Zstd, 100), &some_rows(3));
+fn standalone_manifest_entry_is_validated() {
+    let (_, summary) = write(header(Codec::Zstd, 100), &sample_rows(3));
     let file = |key: &str| ManifestFile {
         key: key.to_owned(),
         gid: 1,
@@ -187,20 +190,20 @@ fn a_file_that_travels_without_its_manifest_is_checked_by_itself() {
     assert_eq!(ManifestFile::from_json(&file("a/b").to_json(), 4), Ok(file("a/b")));
     for (key, shards) in [("a/b", 3), ("a/b", 0), ("../b", 4)] {
         let read = ManifestFile::from_json(&file(key).to_json(), shards);
-        assert!(matches!(read, Err(ManifestError::Wrong(_))), "{key} of {shards} shards: {read:?}");
+        assert!(matches!(read, Err(ManifestError::Inconsistent(_))), "{key} of {shards} shards: {read:?}");
     }
 }
 
 #[test]
-fn a_newer_format_is_refused_as_such() {
-    let (bytes, _) = write(header(Codec::Zstd, 500), &some_rows(3));
+fn newer_format_is_reported_as_unsupported() {
+    let (bytes, _) = write(header(Codec::Zstd, 500), &sample_rows(3));
     let json = serde_json::to_vec(&FileHeader { format: FORMAT + 1, ..header(Codec::Zstd, 500) }).unwrap();
     let newer = [&bytes[..8], &section::frame(section::Tag::Header, &json)].concat();
-    assert!(matches!(read(&newer[..]), Err(DumpError::Newer { found: 2, known: 1, .. })));
+    assert!(matches!(read(&newer[..]), Err(DumpError::UnsupportedFormat { found: 2, supported: 1, .. })));
 }
 
 #[test]
-fn the_writer_refuses_what_no_reader_would_take() {
+fn writer_rejects_unordered_and_out_of_range_rows() {
     let row = |key| RowRef { kind: RowKind::Data, key, version: 1, expires_at_ms: 0, value: b"v" };
     let ranged = FileHeader {
         start: Position::of(RowKind::Data, b"b"),
@@ -220,7 +223,7 @@ fn the_writer_refuses_what_no_reader_would_take() {
 }
 
 #[test]
-fn one_large_row_is_a_block_of_its_own() {
+fn large_row_gets_its_own_block() {
     let value: Vec<u8> = (0..9 << 20).map(|n: u32| (n.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
     let rows = Rows::from([((RowKind::Data, b"big".to_vec()), (1, 0, value))]);
     let (bytes, summary) = write(header(Codec::Zstd, FileHeader::BLOCK_BYTES), &rows);
@@ -230,11 +233,11 @@ fn one_large_row_is_a_block_of_its_own() {
 
 /// The bytes are a promise: a change of any of them needs a new format number.
 #[test]
-fn the_bytes_are_those_of_format_one() {
-    let (bytes, summary) = write(header(Codec::None, 500), &some_rows(3));
+fn format_v1_bytes_are_stable() {
+    let (bytes, summary) = write(header(Codec::None, 500), &sample_rows(3));
     let text = String::from_utf8_lossy(&bytes);
     assert!(text.contains(r#"{"format":1,"cluster":"c1","migration":7,"gid":3,"shard":17,"#), "{text}");
-    assert_eq!(summary.blake3.to_string(), PINNED, "the format changed");
+    assert_eq!(summary.blake3.to_string(), FORMAT_V1_DIGEST, "the format changed");
 }
 
-const PINNED: &str = "06258210addf5bd4c7c53ba0f3634fea7fb1acb774d3a7e28893acba3751f989";
+const FORMAT_V1_DIGEST: &str = "06258210addf5bd4c7c53ba0f3634fea7fb1acb774d3a7e28893acba3751f989";

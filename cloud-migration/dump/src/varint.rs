@@ -37,7 +37,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_number_comes_back(number: u64, rest: [u8; 3]) {
+        fn number_round_trips(number: u64, rest: [u8; 3]) {
             let mut bytes = Vec::new();
             put(&mut bytes, number);
             bytes.extend_from_slice(&rest);
@@ -47,12 +47,12 @@ mod tests {
         }
 
         #[test]
-        fn what_is_taken_was_put(bytes in prop::collection::vec(any::<u8>(), 0..12)) {
+        fn only_canonical_encodings_decode(bytes in prop::collection::vec(any::<u8>(), 0..12)) {
             let mut input = &bytes[..];
             if let Some(number) = take(&mut input) {
-                let mut again = Vec::new();
-                put(&mut again, number);
-                prop_assert_eq!(&again[..], &bytes[..bytes.len() - input.len()]);
+                let mut encoded = Vec::new();
+                put(&mut encoded, number);
+                prop_assert_eq!(&encoded[..], &bytes[..bytes.len() - input.len()]);
             }
         }
     }

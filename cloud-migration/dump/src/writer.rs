@@ -4,9 +4,9 @@ use std::io::{self, Write};
 
 use serde::{Deserialize, Serialize};
 
-use super::block::{BLOCK_TARGET_MAX, Packer};
+use super::block::{BLOCK_TARGET_BYTES_MAX, BlockCompressor};
 use super::error::DumpError;
-use super::footer::{Footer, tail};
+use super::footer::{Footer, encode_tail};
 use super::header::{FORMAT, FileHeader, MAGIC};
 use super::hex::{Digest, FileHasher};
 use super::index::{self, IndexEntry};
@@ -32,9 +32,9 @@ pub struct FileSummary {
 
 /// Writes one file. Every failure leaves a file that no reader takes: it has no footer.
 pub struct DumpWriter<W> {
-    out: Output<W>,
+    out: HashingWriter<W>,
     header: FileHeader,
-    packer: Packer,
+    compressor: BlockCompressor,
     block: Vec<u8>,
     block_rows: u32,
     block_first: Position,
@@ -46,41 +46,41 @@ pub struct DumpWriter<W> {
 }
 
 /// The file so far.
-struct Output<W> {
+struct HashingWriter<W> {
     out: W,
     name: String,
     length: u64,
     hasher: FileHasher,
 }
 
-impl<W: Write> Output<W> {
+impl<W: Write> HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> Result<(), DumpError> {
-        self.out.write_all(bytes).map_err(|source| self.failed(source))?;
+        self.out.write_all(bytes).map_err(|source| self.io_error(source))?;
         self.hasher.update(bytes);
         self.length += bytes.len() as u64;
         Ok(())
     }
 
-    fn failed(&self, source: io::Error) -> DumpError {
+    fn io_error(&self, source: io::Error) -> DumpError {
         DumpError::Io { file: self.name.clone(), source }
     }
 
-    fn refused(&self, what: String) -> DumpError {
-        DumpError::Refused { file: self.name.clone(), what }
+    fn invalid_input(&self, reason: String) -> DumpError {
+        DumpError::InvalidInput { file: self.name.clone(), reason }
     }
 }
 
 impl<W: Write> DumpWriter<W> {
     /// Begins a file; `name` is for errors. `out` gets large writes only, a buffer would gain nothing.
     pub fn new(out: W, name: impl Into<String>, header: FileHeader) -> Result<Self, DumpError> {
-        let mut out = Output { out, name: name.into(), length: 0, hasher: FileHasher::default() };
-        if header.format != FORMAT || !(1..=BLOCK_TARGET_MAX).contains(&header.block_bytes) {
+        let mut out = HashingWriter { out, name: name.into(), length: 0, hasher: FileHasher::default() };
+        if header.format != FORMAT || !(1..=BLOCK_TARGET_BYTES_MAX).contains(&header.block_bytes) {
             let (format, size) = (header.format, header.block_bytes);
-            return Err(out.refused(format!(
-                "cannot write format {format} with blocks of {size} bytes: format {FORMAT}, 1 to {BLOCK_TARGET_MAX}"
+            return Err(out.invalid_input(format!(
+                "cannot write format {format} with blocks of {size} bytes: format {FORMAT}, 1 to {BLOCK_TARGET_BYTES_MAX}"
             )));
         }
-        let packer = Packer::new(header.codec).map_err(|source| out.failed(source))?;
+        let compressor = BlockCompressor::new(header.codec).map_err(|source| out.io_error(source))?;
         let json = serde_json::to_vec(&header).expect("a header is plain data");
         out.write(&MAGIC)?;
         out.write(&frame(Tag::Header, &json))?;
@@ -88,7 +88,7 @@ impl<W: Write> DumpWriter<W> {
         Ok(Self {
             out,
             header,
-            packer,
+            compressor,
             block,
             block_rows: 0,
             block_first: Position::START,
@@ -102,7 +102,7 @@ impl<W: Write> DumpWriter<W> {
 
     /// Adds a row, which must stand after the one before and inside the header's range.
     pub fn push(&mut self, row: RowRef<'_>) -> Result<(), DumpError> {
-        self.check(row)?;
+        self.check_row(row)?;
         if self.block_rows == 0 {
             self.block_first = Position::of(row.kind, row.key);
         }
@@ -110,26 +110,32 @@ impl<W: Write> DumpWriter<W> {
         row.encode(&mut self.block);
         self.sums.add_encoded(row, &self.block[at..]);
         self.block_rows += 1;
-        remember(&mut self.last, row);
+        set_position(&mut self.last, row);
         if self.block.len() >= self.header.block_bytes as usize {
             self.close_block()?;
         }
         Ok(())
     }
 
-    fn check(&self, row: RowRef<'_>) -> Result<(), DumpError> {
-        let shown = || Position::of(row.kind, &row.key[..row.key.len().min(64)]);
+    fn check_row(&self, row: RowRef<'_>) -> Result<(), DumpError> {
+        let key_prefix = || Position::of(row.kind, &row.key[..row.key.len().min(64)]);
         if row.key.len() + row.value.len() > ROW_BYTES_MAX - 64 {
-            return Err(self.out.refused(format!("row {} is longer than {ROW_BYTES_MAX} bytes", shown())));
+            return Err(self
+                .out
+                .invalid_input(format!("row {} is longer than {ROW_BYTES_MAX} bytes", key_prefix())));
         }
         if self.last.as_ref().is_some_and(|last| !is_before(last, row)) {
-            return Err(self.out.refused(format!("row {} does not come after the one before it", shown())));
+            return Err(self
+                .out
+                .invalid_input(format!("row {} does not come after the one before it", key_prefix())));
         }
         let FileHeader { start, end, .. } = &self.header;
         if start.is_after(row.kind, row.key)
             || end.as_ref().is_some_and(|end| !end.is_after(row.kind, row.key))
         {
-            return Err(self.out.refused(format!("row {} is outside of the file's range", shown())));
+            return Err(self
+                .out
+                .invalid_input(format!("row {} is outside of the file's range", key_prefix())));
         }
         Ok(())
     }
@@ -144,9 +150,9 @@ impl<W: Write> DumpWriter<W> {
             rows: self.block_rows.into(),
             first: std::mem::take(&mut self.block_first),
         });
-        let packed = self.packer.pack(&self.block, self.block_rows);
-        let (head, stored) = packed.map_err(|source| self.out.failed(source))?;
-        self.out.write(&head)?;
+        let compressed = self.compressor.compress(&self.block, self.block_rows);
+        let (block_header, stored) = compressed.map_err(|source| self.out.io_error(source))?;
+        self.out.write(&block_header)?;
         self.out.write(stored)?;
         self.raw_bytes += self.block.len() as u64;
         self.block.clear();
@@ -179,8 +185,8 @@ impl<W: Write> DumpWriter<W> {
         let footer_offset = self.out.length;
         let json = serde_json::to_vec(&footer).expect("a footer is plain data");
         self.out.write(&frame(Tag::Footer, &json))?;
-        self.out.write(&tail(footer_offset))?;
-        let Output { out, length, hasher, .. } = self.out;
+        self.out.write(&encode_tail(footer_offset))?;
+        let HashingWriter { out, length, hasher, .. } = self.out;
         let summary = FileSummary {
             length,
             blake3: hasher.digest(),
@@ -201,7 +207,7 @@ pub(super) fn is_before(position: &Position, row: RowRef<'_>) -> bool {
 }
 
 /// Sets a position to a row's, in the memory it has.
-pub(super) fn remember(position: &mut Option<Position>, row: RowRef<'_>) {
+pub(super) fn set_position(position: &mut Option<Position>, row: RowRef<'_>) {
     let Position(bytes) = position.get_or_insert_default();
     bytes.clear();
     bytes.push(row.kind as u8);

@@ -25,15 +25,15 @@
 //!
 //! # Modules
 //!
-//! [`store`] is the storage interface, [`work`] derives the owner's next steps from a record, and
+//! [`store`] is the storage interface, [`tasks`] derives the owner's next steps from a record, and
 //! [`progress`] computes the percentage. The message types are re-exported from
 //! `flotilla-cloud-migration-api`.
 
 mod apply;
 pub mod progress;
 pub mod store;
-pub mod work;
+pub mod tasks;
 
-pub use apply::{Done, apply};
+pub use apply::{ApplyResult, apply};
 pub use flotilla_cloud_migration_api::*;
-pub use store::{Cluster, JobStore};
+pub use store::{ClusterInfo, JobStore};

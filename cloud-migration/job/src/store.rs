@@ -4,52 +4,52 @@ use std::collections::BTreeMap;
 
 use flotilla_types::EngineError;
 
-use crate::file::{File, Part};
-use crate::record::Record;
-use crate::restoring::Restoring;
+use crate::file::{DumpFile, UploadedPart};
+use crate::job::Job;
+use crate::restore::RestoreRecord;
 
 /// What commands are judged against, and where their effects go.
 pub trait JobStore {
     /// Every migration, by id.
-    fn records(&self) -> &BTreeMap<u64, Record>;
+    fn jobs(&self) -> &BTreeMap<u64, Job>;
 
     /// A record, new or changed.
-    fn put_record(&mut self, record: Record);
+    fn put_job(&mut self, job: Job);
 
     /// Forgets a migration with its files and parts.
-    fn remove(&mut self, id: u64);
+    fn remove_job(&mut self, id: u64);
 
     /// One file of a migration.
-    fn file(&self, id: u64, index: u32) -> Result<Option<File>, EngineError>;
+    fn file(&self, id: u64, index: u32) -> Result<Option<DumpFile>, EngineError>;
 
     /// A file, new or changed.
-    fn put_file(&mut self, id: u64, file: File);
+    fn put_file(&mut self, id: u64, file: DumpFile);
 
     /// One part of a file.
-    fn part(&self, id: u64, index: u32, number: u32) -> Result<Option<Part>, EngineError>;
+    fn part(&self, id: u64, index: u32, number: u32) -> Result<Option<UploadedPart>, EngineError>;
 
     /// A part that was sent.
-    fn put_part(&mut self, id: u64, index: u32, part: Part);
+    fn put_part(&mut self, id: u64, index: u32, part: UploadedPart);
 
     /// Forgets the parts of a file: they belong to an upload that is no more.
     fn remove_parts(&mut self, id: u64, index: u32) -> Result<(), EngineError>;
 
     /// An id that no migration ever had.
-    fn new_id(&mut self) -> u64;
+    fn next_job_id(&mut self) -> u64;
 
     /// A freeze id greater than every one before.
-    fn new_freeze(&mut self) -> u64;
+    fn next_freeze_id(&mut self) -> u64;
 
     /// The cluster at this moment.
-    fn cluster(&self) -> Cluster;
+    fn cluster(&self) -> ClusterInfo;
 
     /// The latest restore into this cluster. A store need not keep any.
-    fn restoring(&self) -> Option<&Restoring> {
+    fn latest_restore(&self) -> Option<&RestoreRecord> {
         None
     }
 
     /// A restore, new or changed.
-    fn put_restoring(&mut self, _restoring: Restoring) {}
+    fn put_restore_job(&mut self, _restore: RestoreRecord) {}
 
     /// A new configuration with the owners of the latest one. Answers its number.
     fn new_config(&mut self) -> u64 {
@@ -59,7 +59,7 @@ pub trait JobStore {
 
 /// What a migration must know of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cluster {
+pub struct ClusterInfo {
     /// Its id, 32 hex digits.
     pub id: String,
     /// How many shards it has.
@@ -72,7 +72,7 @@ pub struct Cluster {
     pub groups: Vec<ClusterGroup>,
 }
 
-/// One group of a [`Cluster`].
+/// One group of a [`ClusterInfo`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterGroup {
     /// Its gid.

@@ -7,25 +7,25 @@ use std::sync::LazyLock;
 use parking_lot::{Condvar, Mutex};
 
 /// Half of the CPUs. The number is cached because finding it reads cgroup files.
-static MOST: LazyLock<usize> =
+static PERMITS_MAX: LazyLock<usize> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, |all| (all.get() / 2).max(1)));
-static BUSY: Mutex<usize> = Mutex::new(0);
-static FREE: Condvar = Condvar::new();
+static PERMITS_IN_USE: Mutex<usize> = Mutex::new(0);
+static PERMIT_RELEASED: Condvar = Condvar::new();
 
 struct Permit;
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        *BUSY.lock() -= 1;
-        FREE.notify_one();
+        *PERMITS_IN_USE.lock() -= 1;
+        PERMIT_RELEASED.notify_one();
     }
 }
 
 /// Runs `work` once fewer than half of the CPUs are running such work. It blocks the calling thread, so call
 /// it from a blocking thread, and let `work` wait for nothing but the disk.
 pub fn with_cpu_permit<T>(work: impl FnOnce() -> T) -> T {
-    let mut busy = BUSY.lock();
-    FREE.wait_while(&mut busy, |busy| *busy >= *MOST);
+    let mut busy = PERMITS_IN_USE.lock();
+    PERMIT_RELEASED.wait_while(&mut busy, |busy| *busy >= *PERMITS_MAX);
     *busy += 1;
     drop(busy);
     let _permit = Permit;
@@ -40,14 +40,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_work_at_a_time_and_all_get_their_turn() {
-        let (now, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    fn limits_concurrency_and_runs_all_work() {
+        let (running, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let work = || {
-            most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+            peak.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             std::thread::sleep(Duration::from_millis(1));
-            now.fetch_sub(1, Ordering::SeqCst);
+            running.fetch_sub(1, Ordering::SeqCst);
         };
         std::thread::scope(|scope| (0..32).for_each(|_| drop(scope.spawn(|| with_cpu_permit(work)))));
-        assert!((1..=*MOST).contains(&most.load(Ordering::SeqCst)), "{most:?} at a time, {} may", *MOST);
+        assert!(
+            (1..=*PERMITS_MAX).contains(&peak.load(Ordering::SeqCst)),
+            "{peak:?} at a time, {} may",
+            *PERMITS_MAX
+        );
     }
 }

@@ -12,13 +12,13 @@ use crate::error::ObjstoreError;
 use crate::target::Target;
 
 /// Chunks that wait for the reader, so that neither side waits for the other. Where they come fast each has up to 400 KiB.
-const CHUNKS: usize = 2;
+const BYTE_QUEUE_CAPACITY: usize = 2;
 /// Blocks that wait for whoever takes them: about one megabyte each, and one more is being read meanwhile.
-const BLOCKS: usize = 1;
+const BLOCK_QUEUE_CAPACITY: usize = 1;
 
 /// What comes out of a file, in order.
 #[derive(Debug)]
-pub enum Chunk {
+pub enum DumpItem {
     /// What the file says of itself; always first.
     Header(Box<FileHeader>),
     /// The next rows.
@@ -29,16 +29,16 @@ pub enum Chunk {
 
 /// A file on its way in. Dropping it stops the download.
 #[derive(Debug)]
-pub struct Incoming {
-    chunks: mpsc::Receiver<Result<Chunk, ObjstoreError>>,
+pub struct DumpStream {
+    items: mpsc::Receiver<Result<DumpItem, ObjstoreError>>,
     // Ends the task that fetches.
     _stop: tokio_util::sync::DropGuard,
 }
 
-impl Incoming {
-    /// The next chunk; none: all has come, and the last one was [`Chunk::End`]. After an error nothing more comes.
-    pub async fn next(&mut self) -> Result<Option<Chunk>, ObjstoreError> {
-        self.chunks.recv().await.transpose()
+impl DumpStream {
+    /// The next chunk; none: all has come, and the last one was [`DumpItem::End`]. After an error nothing more comes.
+    pub async fn next(&mut self) -> Result<Option<DumpItem>, ObjstoreError> {
+        self.items.recv().await.transpose()
     }
 }
 
@@ -47,79 +47,79 @@ impl Target {
     /// before must be able to take them back.
     ///
     /// A download that breaks off is taken up again where it was.
-    pub fn read_file(&self, file: &ManifestFile) -> Incoming {
+    pub fn read_file(&self, file: &ManifestFile) -> DumpStream {
         let stop = CancellationToken::new();
-        let (bytes_to, bytes_from) = mpsc::channel(CHUNKS);
-        let (chunks_to, chunks) = mpsc::channel(BLOCKS);
-        let fetch = fetch(self.clone(), file.clone(), bytes_to);
+        let (bytes_tx, bytes_rx) = mpsc::channel(BYTE_QUEUE_CAPACITY);
+        let (items_tx, items) = mpsc::channel(BLOCK_QUEUE_CAPACITY);
+        let fetch = fetch(self.clone(), file.clone(), bytes_tx);
         tokio::spawn(stop.clone().run_until_cancelled_owned(fetch));
         let file = file.clone();
         if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
-            let whole = decode_at_once(bytes_from, file, chunks_to);
-            tokio::spawn(stop.clone().run_until_cancelled_owned(whole));
+            let decoding = decode_in_memory(bytes_rx, file, items_tx);
+            tokio::spawn(stop.clone().run_until_cancelled_owned(decoding));
         } else {
             // Not one of the runtime's threads: those take turns at everything, and each would keep memory for everything.
-            let (failure_to, key) = (chunks_to.clone(), file.key.clone());
+            let (error_tx, key) = (items_tx.clone(), file.key.clone());
             let started = std::thread::Builder::new().name("flotilla-dump".to_owned()).spawn(move || {
-                let bytes = Bytewise { chunks: bytes_from, left: Bytes::new() };
+                let bytes = ChannelReader { chunks: bytes_rx, pending: Bytes::new() };
                 let mut emit =
-                    |chunk| chunks_to.blocking_send(Ok(chunk)).map_err(|_| ObjstoreError::Cancelled);
+                    |chunk| items_tx.blocking_send(Ok(chunk)).map_err(|_| ObjstoreError::Cancelled);
                 if let Err(error) = decode(bytes, &file, &mut emit) {
                     // Nobody listens any more: fine.
-                    let _ = chunks_to.blocking_send(Err(error));
+                    let _ = items_tx.blocking_send(Err(error));
                 }
             });
             if let Err(source) = started {
-                let _ = failure_to.try_send(Err(ObjstoreError::Local { path: key.into(), source }));
+                let _ = error_tx.try_send(Err(ObjstoreError::Local { path: key.into(), source }));
             }
         }
-        Incoming { chunks, _stop: stop.drop_guard() }
+        DumpStream { items, _stop: stop.drop_guard() }
     }
 }
 
 /// On a runtime of one thread (a simulation): another thread would make the order of events a matter of chance. The whole
 /// file is in memory then.
-async fn decode_at_once(
+async fn decode_in_memory(
     mut bytes: mpsc::Receiver<Result<Bytes, ObjstoreError>>,
     file: ManifestFile,
-    to: mpsc::Sender<Result<Chunk, ObjstoreError>>,
+    tx: mpsc::Sender<Result<DumpItem, ObjstoreError>>,
 ) {
-    let mut all = Gathered::default();
+    let mut buffered = BufferedDownload::default();
     while let Some(chunk) = bytes.recv().await {
         match chunk {
-            Ok(bytes) => all.bytes.extend_from_slice(&bytes),
-            Err(error) => all.error = Some(error),
+            Ok(bytes) => buffered.bytes.extend_from_slice(&bytes),
+            Err(error) => buffered.error = Some(error),
         }
     }
-    let mut chunks = Vec::new();
-    let decoded = decode(all, &file, &mut |chunk| {
-        chunks.push(Ok(chunk));
+    let mut items = Vec::new();
+    let decoded = decode(buffered, &file, &mut |chunk| {
+        items.push(Ok(chunk));
         Ok(())
     });
-    chunks.extend(decoded.err().map(Err));
-    for chunk in chunks {
-        if to.send(chunk).await.is_err() {
+    items.extend(decoded.err().map(Err));
+    for chunk in items {
+        if tx.send(chunk).await.is_err() {
             return;
         }
     }
 }
 
 /// Sends an object's bytes on, from wherever the last try broke off.
-async fn fetch(target: Target, file: ManifestFile, to: mpsc::Sender<Result<Bytes, ObjstoreError>>) {
+async fn fetch(target: Target, file: ManifestFile, tx: mpsc::Sender<Result<Bytes, ObjstoreError>>) {
     let retries = target.retries();
-    let (mut at, mut tries) = (0, 0);
+    let (mut offset, mut attempts) = (0, 0);
     loop {
-        let before = at;
-        match fetch_from(&target, &file, &mut at, &to).await {
+        let before = offset;
+        match fetch_from(&target, &file, &mut offset, &tx).await {
             Ok(()) => return,
             Err(error) => {
                 // What moved on starts counting anew.
-                tries = if at > before { 1 } else { tries + 1 };
-                if !error.is_retryable() || tries > retries.most {
-                    let _ = to.send(Err(error)).await;
+                attempts = if offset > before { 1 } else { attempts + 1 };
+                if !error.is_retryable() || attempts > retries.retries_max {
+                    let _ = tx.send(Err(error)).await;
                     return;
                 }
-                tokio::time::sleep(retries.wait(tries)).await;
+                tokio::time::sleep(retries.delay(attempts)).await;
             }
         }
     }
@@ -128,24 +128,24 @@ async fn fetch(target: Target, file: ManifestFile, to: mpsc::Sender<Result<Bytes
 async fn fetch_from(
     target: &Target,
     file: &ManifestFile,
-    at: &mut u64,
-    to: &mpsc::Sender<Result<Bytes, ObjstoreError>>,
+    offset: &mut u64,
+    tx: &mpsc::Sender<Result<Bytes, ObjstoreError>>,
 ) -> Result<(), ObjstoreError> {
-    if *at >= file.length && *at > 0 {
+    if *offset >= file.length && *offset > 0 {
         return Ok(());
     }
-    let mut download = target.download(&file.key, *at).await?;
-    let promised = download.length().is_none_or(|length| length == file.length.saturating_sub(*at));
-    mismatch(file, promised, "its length is not the manifest's")?;
+    let mut download = target.download(&file.key, *offset).await?;
+    let length_matches = download.length().is_none_or(|length| length == file.length.saturating_sub(*offset));
+    ensure_matches(file, length_matches, "its length is not the manifest's")?;
     while let Some(bytes) = download.next().await? {
-        *at += bytes.len() as u64;
-        if to.send(Ok(bytes)).await.is_err() {
+        *offset += bytes.len() as u64;
+        if tx.send(Ok(bytes)).await.is_err() {
             return Ok(());
         }
     }
-    if *at < file.length {
-        let what = format!("{} of {} bytes came", at, file.length);
-        return Err(ObjstoreError::Mismatch { key: file.key.clone(), what });
+    if *offset < file.length {
+        let detail = format!("{} of {} bytes came", offset, file.length);
+        return Err(ObjstoreError::Mismatch { key: file.key.clone(), detail });
     }
     Ok(())
 }
@@ -153,24 +153,24 @@ async fn fetch_from(
 fn decode(
     bytes: impl Read,
     file: &ManifestFile,
-    emit: &mut impl FnMut(Chunk) -> Result<(), ObjstoreError>,
+    emit: &mut impl FnMut(DumpItem) -> Result<(), ObjstoreError>,
 ) -> Result<(), ObjstoreError> {
-    let mut reader = DumpReader::new(bytes, &file.key).map_err(cause)?;
+    let mut reader = DumpReader::new(bytes, &file.key).map_err(unwrap_download_error)?;
     check_header(file, reader.header())?;
-    emit(Chunk::Header(Box::new(reader.header().clone())))?;
-    while let Some(block) = reader.next_block().map_err(cause)? {
-        emit(Chunk::Rows(block))?;
+    emit(DumpItem::Header(Box::new(reader.header().clone())))?;
+    while let Some(block) = reader.next_block().map_err(unwrap_download_error)? {
+        emit(DumpItem::Rows(block))?;
     }
     let summary = reader.summary().cloned().ok_or(ObjstoreError::Cancelled)?;
     check_summary(file, &summary)?;
-    emit(Chunk::End(summary))
+    emit(DumpItem::End(summary))
 }
 
 /// What stopped the bytes is told rather than that they stopped.
-fn cause(error: DumpError) -> ObjstoreError {
+fn unwrap_download_error(error: DumpError) -> ObjstoreError {
     match error {
-        DumpError::Io { source, file } => match source.downcast::<Stopped>() {
-            Ok(Stopped(error)) => *error,
+        DumpError::Io { source, file } => match source.downcast::<DownloadError>() {
+            Ok(DownloadError(error)) => *error,
             Err(source) => ObjstoreError::Dump(DumpError::Io { file, source }),
         },
         other => ObjstoreError::Dump(other),
@@ -181,69 +181,69 @@ fn check_header(file: &ManifestFile, header: &FileHeader) -> Result<(), Objstore
     let same = (header.gid, header.shard) == (file.gid, file.shard)
         && header.start == file.start
         && header.end == file.end;
-    mismatch(file, same, "its header names another group, shard or range than the manifest")
+    ensure_matches(file, same, "its header names another group, shard or range than the manifest")
 }
 
 fn check_summary(file: &ManifestFile, summary: &FileSummary) -> Result<(), ObjstoreError> {
     let same = summary.blake3 == file.blake3 && summary.length == file.length;
-    mismatch(file, same, "its length or digest is not the manifest's")?;
-    mismatch(file, summary.sums == file.sums, "its rows are not those that the manifest counts")
+    ensure_matches(file, same, "its length or digest is not the manifest's")?;
+    ensure_matches(file, summary.sums == file.sums, "its rows are not those that the manifest counts")
 }
 
-fn mismatch(file: &ManifestFile, same: bool, what: &str) -> Result<(), ObjstoreError> {
+fn ensure_matches(file: &ManifestFile, same: bool, detail: &str) -> Result<(), ObjstoreError> {
     if same {
         return Ok(());
     }
-    Err(ObjstoreError::Replaced { key: file.key.clone(), what: what.to_owned() })
+    Err(ObjstoreError::ManifestMismatch { key: file.key.clone(), detail: detail.to_owned() })
 }
 
 /// An error that travels through [`Read`].
 #[derive(Debug)]
-struct Stopped(Box<ObjstoreError>);
+struct DownloadError(Box<ObjstoreError>);
 
-impl std::fmt::Display for Stopped {
+impl std::fmt::Display for DownloadError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl std::error::Error for Stopped {}
+impl std::error::Error for DownloadError {}
 
 /// Chunks as one stream of bytes.
-struct Bytewise {
+struct ChannelReader {
     chunks: mpsc::Receiver<Result<Bytes, ObjstoreError>>,
-    left: Bytes,
+    pending: Bytes,
 }
 
-impl Read for Bytewise {
+impl Read for ChannelReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.left.is_empty() {
+        while self.pending.is_empty() {
             match self.chunks.blocking_recv() {
                 None => return Ok(0),
-                Some(Ok(bytes)) => self.left = bytes,
-                Some(Err(error)) => return Err(io::Error::other(Stopped(Box::new(error)))),
+                Some(Ok(bytes)) => self.pending = bytes,
+                Some(Err(error)) => return Err(io::Error::other(DownloadError(Box::new(error)))),
             }
         }
-        let bytes = self.left.len().min(out.len());
-        self.left.copy_to_slice(&mut out[..bytes]);
+        let bytes = self.pending.len().min(out.len());
+        self.pending.copy_to_slice(&mut out[..bytes]);
         Ok(bytes)
     }
 }
 
 /// All that came of a file, and what broke it off.
 #[derive(Default)]
-struct Gathered {
+struct BufferedDownload {
     bytes: BytesMut,
     error: Option<ObjstoreError>,
 }
 
-impl Read for Gathered {
+impl Read for BufferedDownload {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let bytes = self.bytes.len().min(out.len());
         if bytes == 0
             && let Some(error) = self.error.take()
         {
-            return Err(io::Error::other(Stopped(Box::new(error))));
+            return Err(io::Error::other(DownloadError(Box::new(error))));
         }
         self.bytes.split_to(bytes).copy_to_slice(&mut out[..bytes]);
         Ok(bytes)

@@ -21,39 +21,41 @@ pub enum ObjstoreError {
     Credentials(String),
     /// No answer, or not a whole one.
     #[error(
-        "{doing}: no answer from {host}: {what}; check that the address is right and the store is running"
+        "{operation}: no answer from {host}: {detail}; check that the address is right and the store is running"
     )]
     Unreachable {
         /// What was asked for.
-        doing: String,
+        operation: String,
         /// Who was asked.
         host: String,
         /// What happened.
-        what: String,
+        detail: String,
     },
     /// The store is there and cannot do it now.
-    #[error("{doing}: the store is busy or ill ({said}); try again later")]
+    #[error("{operation}: the store is busy or ill ({message}); try again later")]
     Busy {
         /// What was asked for.
-        doing: String,
+        operation: String,
         /// What it said.
-        said: String,
+        message: String,
     },
     /// The store does not allow it.
-    #[error("{doing}: the store refused access ({said}); check the credentials, their rights and the clock")]
+    #[error(
+        "{operation}: the store refused access ({message}); check the credentials, their rights and the clock"
+    )]
     Denied {
         /// What was asked for.
-        doing: String,
+        operation: String,
         /// What it said.
-        said: String,
+        message: String,
     },
     /// There is no such bucket.
-    #[error("{doing}: the store has no such bucket ({said}); create it, or correct the URL")]
+    #[error("{operation}: the store has no such bucket ({message}); create it, or correct the URL")]
     NoBucket {
         /// What was asked for.
-        doing: String,
+        operation: String,
         /// What it said.
-        said: String,
+        message: String,
     },
     /// There is no such object.
     #[error("{key}: the store has no such object")]
@@ -70,40 +72,40 @@ pub enum ObjstoreError {
         key: String,
     },
     /// The store does not take the request as it is.
-    #[error("{doing}: the store refused ({said})")]
+    #[error("{operation}: the store refused ({message})")]
     Refused {
         /// What was asked for.
-        doing: String,
+        operation: String,
         /// What it said.
-        said: String,
+        message: String,
         /// The kind of refusal.
         class: FailureClass,
     },
     /// What the store holds is not what was sent.
-    #[error("{key}: {what}")]
+    #[error("{key}: {detail}")]
     Mismatch {
         /// The object's key.
         key: String,
         /// What differs.
-        what: String,
+        detail: String,
     },
     /// An object is whole, and not the one that the manifest names.
-    #[error("{key}: {what}; the object was replaced or damaged, take the dump from another copy")]
-    Replaced {
+    #[error("{key}: {detail}; the object was replaced or damaged, take the dump from another copy")]
+    ManifestMismatch {
         /// The object's key.
         key: String,
         /// What differs.
-        what: String,
+        detail: String,
     },
     /// The answer does not make sense.
     #[error(
-        "{doing}: the answer makes no sense: {what}; is this an S3-compatible store or a migration store?"
+        "{operation}: the answer makes no sense: {detail}; is this an S3-compatible store or a migration store?"
     )]
     Protocol {
         /// What was asked for.
-        doing: String,
+        operation: String,
         /// What is wrong with it.
-        what: String,
+        detail: String,
     },
     /// A local file cannot be read or written.
     #[error("{}: {source}", path.display())]
@@ -114,12 +116,12 @@ pub enum ObjstoreError {
         source: io::Error,
     },
     /// A local file is not what was dumped.
-    #[error("{}: {what}; it must be dumped again", path.display())]
-    LocalDamaged {
+    #[error("{}: {detail}; it must be dumped again", path.display())]
+    LocalCorrupt {
         /// The file.
         path: PathBuf,
         /// What differs.
-        what: String,
+        detail: String,
     },
     /// A dump file is damaged.
     #[error(transparent)]
@@ -129,7 +131,7 @@ pub enum ObjstoreError {
     Manifest(#[from] ManifestError),
     /// Whoever keeps the record of the upload did not want it to go on.
     #[error("the upload was not recorded: {0}")]
-    Unrecorded(String),
+    NotRecorded(String),
     /// It was cancelled.
     #[error("cancelled")]
     Cancelled,
@@ -149,24 +151,25 @@ impl ObjstoreError {
             Self::Exists { .. } => "target_exists",
             Self::Refused { .. } => "target_refused",
             Self::Mismatch { .. } => "object_mismatch",
-            Self::Replaced { .. } => "dump_damaged",
+            Self::ManifestMismatch { .. } => "dump_damaged",
             Self::Protocol { .. } => "target_protocol",
             Self::Local { .. } => "local_io",
-            Self::LocalDamaged { .. } => "local_damaged",
-            Self::Dump(error) if error.is_damage() => "dump_damaged",
-            Self::Dump(DumpError::Newer { .. }) | Self::Manifest(ManifestError::Newer { .. }) => "dump_newer",
+            Self::LocalCorrupt { .. } => "local_damaged",
+            Self::Dump(error) if error.is_corruption() => "dump_damaged",
+            Self::Dump(DumpError::UnsupportedFormat { .. })
+            | Self::Manifest(ManifestError::UnsupportedFormat { .. }) => "dump_newer",
             Self::Dump(_) => "dump_unreadable",
             Self::Manifest(_) => "manifest_damaged",
-            Self::Unrecorded(_) => "unrecorded",
+            Self::NotRecorded(_) => "unrecorded",
             Self::Cancelled => "cancelled",
         }
     }
 
     /// Whether it says that a dump is wrong, rather than that it could not be looked at.
-    pub fn is_verdict(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
-            Self::NotFound { .. } | Self::Replaced { .. } | Self::Mismatch { .. } => true,
-            Self::Dump(error) => error.is_damage(),
+            Self::NotFound { .. } | Self::ManifestMismatch { .. } | Self::Mismatch { .. } => true,
+            Self::Dump(error) => error.is_corruption(),
             Self::Manifest(_) => true,
             _ => false,
         }
@@ -176,14 +179,14 @@ impl ObjstoreError {
     pub fn is_retryable(&self) -> bool {
         use ObjstoreError as E;
         match self {
-            E::Unreachable { .. } | E::Busy { .. } | E::Mismatch { .. } | E::Unrecorded(_) => true,
-            E::Local { .. } | E::LocalDamaged { .. } | E::Cancelled => true,
+            E::Unreachable { .. } | E::Busy { .. } | E::Mismatch { .. } | E::NotRecorded(_) => true,
+            E::Local { .. } | E::LocalCorrupt { .. } | E::Cancelled => true,
             E::Invalid(_) | E::Credentials(_) | E::Denied { .. } | E::NoBucket { .. } => false,
             E::NotFound { .. }
             | E::Exists { .. }
             | E::Refused { .. }
             | E::Protocol { .. }
-            | E::Replaced { .. } => false,
+            | E::ManifestMismatch { .. } => false,
             E::Dump(error) => matches!(error, DumpError::Io { .. }),
             E::Manifest(_) => false,
         }

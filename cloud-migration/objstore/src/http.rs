@@ -16,46 +16,46 @@ use tokio::time::Instant;
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
-use crate::retry::Failure;
-use crate::xml::read_error;
+use crate::retry::RequestFailure;
+use crate::xml::parse_s3_error;
 
 /// How long to wait for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest answer, unless its request expects more: a page of a thousand uploads has a few hundred kilobytes.
-const ANSWER_BYTES_MAX: u64 = 8 << 20;
+const RESPONSE_BYTES_MAX: u64 = 8 << 20;
 /// How long an answer may take from its first byte to its last: completing an upload takes minutes.
-const ANSWER_MAX: Duration = Duration::from_secs(600);
+const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Whoever answers requests instead of the stores of the world: a simulation's store.
-pub type Exchange = BoxCloneSyncService<http::Request<Bytes>, http::Response<Bytes>, std::io::Error>;
+pub type InProcessService = BoxCloneSyncService<http::Request<Bytes>, http::Response<Bytes>, std::io::Error>;
 
 /// How requests leave.
 #[derive(Clone, Debug)]
-enum Way {
-    Clients(Arc<Clients>),
-    Exchange(Exchange),
+enum Transport {
+    Network(Arc<Clients>),
+    InProcess(InProcessService),
 }
 
 /// What runs on this machine is never behind a proxy, and what does not may be: a migration store can be the one and its bucket the other.
 /// Each is made when it is first needed, since that reads all certificates.
 #[derive(Default, Debug)]
 struct Clients {
-    near: OnceLock<Result<reqwest::Client, String>>,
-    far: OnceLock<Result<reqwest::Client, String>>,
+    loopback: OnceLock<Result<reqwest::Client, String>>,
+    remote: OnceLock<Result<reqwest::Client, String>>,
 }
 
 impl Clients {
-    fn of(&self, url: &Url) -> Result<&reqwest::Client, Failure> {
-        let is_near = is_loopback(url);
-        let made = if is_near { &self.near } else { &self.far }.get_or_init(|| {
-            choose_cryptography();
+    fn for_url(&self, url: &Url) -> Result<&reqwest::Client, RequestFailure> {
+        let is_local = is_loopback(url);
+        let client = if is_local { &self.loopback } else { &self.remote }.get_or_init(|| {
+            install_crypto_provider();
             let builder = reqwest::Client::builder()
                 .connect_timeout(CONNECT_TIMEOUT)
                 .redirect(reqwest::redirect::Policy::none())
                 .user_agent("flotilla");
-            if is_near { builder.no_proxy() } else { builder }.build().map_err(|error| words(&error))
+            if is_local { builder.no_proxy() } else { builder }.build().map_err(|error| format_chain(&error))
         });
-        made.as_ref().map_err(|why| Failure::unanswered(format!("no HTTP client: {why}")))
+        client.as_ref().map_err(|reason| RequestFailure::no_response(format!("no HTTP client: {reason}")))
     }
 }
 
@@ -66,10 +66,10 @@ fn is_loopback(url: &Url) -> bool {
 
 /// The client.
 #[derive(Clone, Debug)]
-pub struct Http {
-    way: Way,
+pub struct HttpClient {
+    transport: Transport,
     /// Without a byte moving for so long, a request has failed.
-    idle: Duration,
+    idle_timeout: Duration,
 }
 
 /// A request. Its URL may be presigned, so it is never shown.
@@ -85,7 +85,7 @@ pub struct Request {
     /// It must not overwrite anything.
     pub create_only: bool,
     /// The longest answer that is taken.
-    pub answer_bytes_max: u64,
+    pub response_bytes_max: u64,
 }
 
 /// What is sent.
@@ -95,40 +95,40 @@ pub enum Body {
     /// These bytes.
     Bytes(Bytes),
     /// A stream of known length, with a sign of life.
-    Stream(BoxStream<'static, std::io::Result<Bytes>>, u64, Beat),
+    Stream(BoxStream<'static, std::io::Result<Bytes>>, u64, ActivityTracker),
 }
 
 /// When something last moved.
 #[derive(Clone, Debug)]
-pub struct Beat(Arc<Mutex<Instant>>);
+pub struct ActivityTracker(Arc<Mutex<Instant>>);
 
-impl Default for Beat {
+impl Default for ActivityTracker {
     fn default() -> Self {
         Self(Arc::new(Mutex::new(Instant::now())))
     }
 }
 
-impl Beat {
+impl ActivityTracker {
     /// Something moves now.
     pub fn touch(&self) {
         *self.0.lock() = Instant::now();
     }
 
     /// Ends when nothing has moved for so long.
-    pub async fn silence(&self, idle: Duration) {
+    pub async fn wait_until_idle(&self, idle_timeout: Duration) {
         loop {
-            let until = *self.0.lock() + idle;
-            if until <= Instant::now() {
+            let deadline = *self.0.lock() + idle_timeout;
+            if deadline <= Instant::now() {
                 return;
             }
-            tokio::time::sleep_until(until).await;
+            tokio::time::sleep_until(deadline).await;
         }
     }
 }
 
 /// A success.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The ETag header, verbatim; empty: none.
     pub etag: String,
     /// The Content-Length header.
@@ -140,8 +140,8 @@ pub struct Answer {
 impl Request {
     /// A request without a body.
     pub fn new(method: Method, url: Url) -> Self {
-        let (headers, body, answer_bytes_max) = (Vec::new(), Body::Empty, ANSWER_BYTES_MAX);
-        Self { method, url, headers, body, create_only: false, answer_bytes_max }
+        let (headers, body, response_bytes_max) = (Vec::new(), Body::Empty, RESPONSE_BYTES_MAX);
+        Self { method, url, headers, body, create_only: false, response_bytes_max }
     }
 
     /// With a body.
@@ -156,69 +156,72 @@ impl Request {
     }
 }
 
-impl Http {
+impl HttpClient {
     /// A client for one target.
-    pub fn new(idle: Duration) -> Self {
-        Self { way: Way::Clients(Arc::default()), idle }
+    pub fn new(idle_timeout: Duration) -> Self {
+        Self { transport: Transport::Network(Arc::default()), idle_timeout }
     }
 
     /// One whose requests never leave this process.
-    pub fn through(exchange: Exchange, idle: Duration) -> Self {
-        Self { way: Way::Exchange(exchange), idle }
+    pub fn in_process(service: InProcessService, idle_timeout: Duration) -> Self {
+        Self { transport: Transport::InProcess(service), idle_timeout }
     }
 
-    async fn respond(&self, request: Request) -> Result<reqwest::Response, Failure> {
-        match &self.way {
-            Way::Clients(clients) => dressed(clients.of(&request.url)?, request).send().await.map_err(failed),
-            Way::Exchange(exchange) => {
-                let whole = whole(request).await;
-                let answer = async { exchange.clone().oneshot(whole?).await };
-                answer.await.map(Into::into).map_err(|error| Failure::unanswered(error.to_string()))
+    async fn execute(&self, request: Request) -> Result<reqwest::Response, RequestFailure> {
+        match &self.transport {
+            Transport::Network(clients) => {
+                build_request(clients.for_url(&request.url)?, request).send().await.map_err(transport_failure)
+            }
+            Transport::InProcess(service) => {
+                let buffered = buffer_request(request).await;
+                let result = async { service.clone().oneshot(buffered?).await };
+                result.await.map(Into::into).map_err(|error| RequestFailure::no_response(error.to_string()))
             }
         }
     }
 
     /// Sends a request and reads the whole answer.
-    pub async fn send(&self, request: Request) -> Result<Answer, Failure> {
-        let (beat, create_only, is_head) =
-            (request.beat(), request.create_only, request.method == Method::HEAD);
-        let most = request.answer_bytes_max;
+    pub async fn send(&self, request: Request) -> Result<HttpResponse, RequestFailure> {
+        let (activity, create_only, is_head) =
+            (request.activity(), request.create_only, request.method == Method::HEAD);
+        let bytes_max = request.response_bytes_max;
         let work = async {
-            let response = self.respond(request).await?;
-            let (status, etag, length) = (response.status(), header(&response, &ETAG), length(&response));
-            let body = if is_head { Bytes::new() } else { read(response, &beat, most).await? };
-            judge(status, etag, length, body, create_only)
+            let response = self.execute(request).await?;
+            let (status, etag, length) =
+                (response.status(), header(&response, &ETAG), content_length(&response));
+            let body = if is_head { Bytes::new() } else { read_body(response, &activity, bytes_max).await? };
+            check_response(status, etag, length, body, create_only)
         };
         tokio::select! {
-            answer = work => answer,
-            () = beat.silence(self.idle) => Err(Failure::unanswered(format!("nothing moved for {:?}", self.idle))),
+            result = work => result,
+            () = activity.wait_until_idle(self.idle_timeout) => Err(RequestFailure::no_response(format!("nothing moved for {:?}", self.idle_timeout))),
         }
     }
 
     /// Sends a request and gives its body as it comes.
-    pub async fn open(&self, request: Request) -> Result<reqwest::Response, Failure> {
+    pub async fn send_streaming(&self, request: Request) -> Result<reqwest::Response, RequestFailure> {
         let send = async {
-            let response = self.respond(request).await?;
+            let response = self.execute(request).await?;
             let status = response.status();
             if status.is_success() {
                 return Ok(response);
             }
-            let body = read(response, &Beat::default(), ANSWER_BYTES_MAX).await?;
-            Err(Failure::of(status, &body, false))
+            let body = read_body(response, &ActivityTracker::default(), RESPONSE_BYTES_MAX).await?;
+            Err(RequestFailure::from_response(status, &body, false))
         };
-        match tokio::time::timeout(self.idle, send).await {
-            Ok(answer) => answer,
-            Err(_) => Err(Failure::unanswered(format!("no answer for {:?}", self.idle))),
+        match tokio::time::timeout(self.idle_timeout, send).await {
+            Ok(result) => result,
+            Err(_) => Err(RequestFailure::no_response(format!("no answer for {:?}", self.idle_timeout))),
         }
     }
 
     /// How long nothing may move.
-    pub fn idle(&self) -> Duration {
-        self.idle
+    pub fn idle_timeout(&self) -> Duration {
+        self.idle_timeout
     }
 }
 
-fn dressed(client: &reqwest::Client, request: Request) -> reqwest::RequestBuilder {
+fn build_request(client: &reqwest::Client, request: Request) -> reqwest::RequestBuilder {
     let Request { method, url, headers, body, .. } = request;
     let mut builder = client.request(method.clone(), url);
     for (name, value) in headers {
@@ -235,68 +238,75 @@ fn dressed(client: &reqwest::Client, request: Request) -> reqwest::RequestBuilde
 }
 
 /// A request with its whole body in memory.
-async fn whole(request: Request) -> std::io::Result<http::Request<Bytes>> {
+async fn buffer_request(request: Request) -> std::io::Result<http::Request<Bytes>> {
     let Request { method, url, headers, body, .. } = request;
     let bytes = match body {
         Body::Empty => Bytes::new(),
         Body::Bytes(bytes) => bytes,
         Body::Stream(chunks, ..) => chunks.try_collect::<BytesMut>().await?.freeze(),
     };
-    let mut whole = http::Request::new(bytes);
-    *whole.method_mut() = method;
-    *whole.uri_mut() = url.as_str().parse().map_err(std::io::Error::other)?;
-    whole.headers_mut().extend(headers.into_iter().map(|(name, value)| (Some(name), value)));
-    Ok(whole)
+    let mut buffered = http::Request::new(bytes);
+    *buffered.method_mut() = method;
+    *buffered.uri_mut() = url.as_str().parse().map_err(std::io::Error::other)?;
+    buffered.headers_mut().extend(headers.into_iter().map(|(name, value)| (Some(name), value)));
+    Ok(buffered)
 }
 
 impl Request {
-    fn beat(&self) -> Beat {
+    fn activity(&self) -> ActivityTracker {
         match &self.body {
-            Body::Stream(.., beat) => beat.clone(),
-            _ => Beat::default(),
+            Body::Stream(.., activity) => activity.clone(),
+            _ => ActivityTracker::default(),
         }
     }
 }
 
-fn judge(
+fn check_response(
     status: StatusCode,
     etag: String,
     length: Option<u64>,
     body: Bytes,
     create_only: bool,
-) -> Result<Answer, Failure> {
+) -> Result<HttpResponse, RequestFailure> {
     if !status.is_success() {
-        return Err(Failure::of(status, &body, create_only));
+        return Err(RequestFailure::from_response(status, &body, create_only));
     }
     // Completing takes long, so S3 answers 200 at once and an error later, in the same answer.
-    match read_error(&body) {
-        Some(error) => Err(Failure::in_success(&error)),
-        None => Ok(Answer { etag, length, body }),
+    match parse_s3_error(&body) {
+        Some(error) => Err(RequestFailure::from_error_body(&error)),
+        None => Ok(HttpResponse { etag, length, body }),
     }
 }
 
-async fn read(response: reqwest::Response, beat: &Beat, most: u64) -> Result<Bytes, Failure> {
+async fn read_body(
+    response: reqwest::Response,
+    activity: &ActivityTracker,
+    bytes_max: u64,
+) -> Result<Bytes, RequestFailure> {
     let reading = async {
         let mut out = BytesMut::new();
         let mut chunks = response.bytes_stream();
         while let Some(chunk) = chunks.next().await {
-            out.extend_from_slice(&chunk.map_err(failed)?);
-            beat.touch();
-            if out.len() as u64 > most {
-                return Err(Failure::unanswered(format!("the answer is longer than {most} bytes")));
+            out.extend_from_slice(&chunk.map_err(transport_failure)?);
+            activity.touch();
+            if out.len() as u64 > bytes_max {
+                return Err(RequestFailure::no_response(format!(
+                    "the answer is longer than {bytes_max} bytes"
+                )));
             }
         }
         Ok(out.freeze())
     };
-    let late = |_| Failure::unanswered(format!("the answer did not end within {ANSWER_MAX:?}"));
-    tokio::time::timeout(ANSWER_MAX, reading).await.map_err(late)?
+    let timed_out =
+        |_| RequestFailure::no_response(format!("the answer did not end within {RESPONSE_BODY_TIMEOUT:?}"));
+    tokio::time::timeout(RESPONSE_BODY_TIMEOUT, reading).await.map_err(timed_out)?
 }
 
 /// TLS is rustls with ring, in this whole process. To be called before any client is built, the library's own included.
-pub fn choose_cryptography() {
-    static CHOSEN: Once = Once::new();
+pub fn install_crypto_provider() {
+    static INSTALLED: Once = Once::new();
     // An error means that this process has chosen already, which is as good.
-    CHOSEN.call_once(|| drop(rustls::crypto::ring::default_provider().install_default()));
+    INSTALLED.call_once(|| drop(rustls::crypto::ring::default_provider().install_default()));
 }
 
 /// A header's text; empty: none.
@@ -305,24 +315,24 @@ pub fn header(response: &reqwest::Response, name: &HeaderName) -> String {
     value.unwrap_or_default().to_owned()
 }
 
-fn length(response: &reqwest::Response) -> Option<u64> {
+fn content_length(response: &reqwest::Response) -> Option<u64> {
     header(response, &CONTENT_LENGTH).parse().ok()
 }
 
 /// No whole answer came.
-pub fn failed(error: reqwest::Error) -> Failure {
-    Failure::unanswered(words(&error.without_url()))
+pub fn transport_failure(error: reqwest::Error) -> RequestFailure {
+    RequestFailure::no_response(format_chain(&error.without_url()))
 }
 
 /// The error and its causes. The URL must have been taken out.
-fn words(error: &dyn Error) -> String {
-    let mut words = error.to_string();
+fn format_chain(error: &dyn Error) -> String {
+    let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        words = format!("{words}: {error}");
+        message = format!("{message}: {error}");
         cause = error.source();
     }
-    words
+    message
 }
 
 #[cfg(test)]
@@ -330,9 +340,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_is_known_at_any_port() {
-        let is = |host: &str| is_loopback(&Url::parse(&format!("http://{host}/x")).unwrap());
-        assert!(["localhost:7900", "[::1]:7900", "127.0.0.2:80", "127.0.0.1"].into_iter().all(is));
-        assert!(!["127.example.org", "localhost.example.org", "10.0.0.1"].into_iter().any(is));
+    fn detects_loopback_hosts_on_any_port() {
+        let is_loopback_host = |host: &str| is_loopback(&Url::parse(&format!("http://{host}/x")).unwrap());
+        assert!(
+            ["localhost:7900", "[::1]:7900", "127.0.0.2:80", "127.0.0.1"].into_iter().all(is_loopback_host)
+        );
+        assert!(!["127.example.org", "localhost.example.org", "10.0.0.1"].into_iter().any(is_loopback_host));
     }
 }

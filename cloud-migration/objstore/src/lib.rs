@@ -8,8 +8,8 @@
 //!
 //! A [`Target`] is either an S3 bucket, for which this crate signs URLs, or a [`MigrationStore`], a service
 //! that holds the credentials and hands out presigned URLs. Either way a request is one HTTP exchange with a
-//! presigned URL, so retries ([`FailureClass`], [`Retries`]) and integrity checks are implemented once.
-//! [`Uploader`] sends files, in parts if they are large, and resumes interrupted uploads. [`PlainClient`] is
+//! presigned URL, so retries ([`FailureClass`], [`RetryPolicy`]) and integrity checks are implemented once.
+//! [`Uploader`] sends files, in parts if they are large, and resumes interrupted uploads. [`BaselineClient`] is
 //! the baseline that benchmarks compare it with.
 //!
 //! # Invariants
@@ -22,37 +22,37 @@
 //! that [`UploadEvents`] reports.
 
 mod address;
+mod baseline;
 mod cpu_limit;
 mod credentials;
 mod download;
 mod error;
 mod gc;
 mod http;
-mod plain;
+mod protocol;
 mod retry;
 mod server;
 mod target;
 mod upload;
 mod verify;
-mod wire;
 mod xml;
 
-pub use address::{Address, STORE_PATH};
+pub use address::{STORE_PATH, TargetAddress};
+pub use baseline::BaselineClient;
 pub use cpu_limit::with_cpu_permit;
-pub use credentials::{Credentials, INSTANCE_PROFILE, STORE_TOKEN};
-pub use download::{Chunk, Incoming};
+pub use credentials::{Credentials, INSTANCE_PROFILE_VAR, STORE_TOKEN_VAR};
+pub use download::{DumpItem, DumpStream};
 pub use error::ObjstoreError;
 pub use gc::Orphans;
-pub use http::Exchange;
-pub use plain::PlainClient;
-pub use retry::{FailureClass, Retries};
+pub use http::InProcessService;
+pub use retry::{FailureClass, RetryPolicy};
 pub use server::{MigrationStore, ServerOptions};
-pub use target::{Download, Location, Registered, RequestOptions, Stat, Target};
+pub use target::{Download, Location, ObjectMeta, Registration, RequestOptions, Target};
 pub use upload::{
-    Limits, LocalFile, LocalFiles, NoEvents, PART_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX, Resume, Started,
-    SystemFiles, UploadEvents, UploadJob, Uploaded, Uploader, part_bytes,
+    LocalFile, LocalFiles, MultipartUpload, NoopUploadEvents, PART_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX,
+    ResumeState, SystemFiles, UploadEvents, UploadJob, UploadLimits, UploadedObject, Uploader, part_bytes,
 };
-pub use verify::{Quiet, Verified, VerifyEvents};
+pub use verify::{NoopVerifyEvents, VerifyEvents, VerifyReport};
 #[doc(hidden)]
 pub use xml::fuzz as fuzz_xml;
 pub use xml::{ListedObject, ListedPart, ListedUpload};

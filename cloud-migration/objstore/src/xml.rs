@@ -21,14 +21,14 @@ pub struct StoreError {
 /// The answer to CreateMultipartUpload.
 #[derive(Deserialize, Debug)]
 #[serde(rename_all = "PascalCase")]
-pub struct Created {
+pub struct InitiateMultipartUploadResult {
     /// What the store calls the upload.
     pub upload_id: String,
 }
 
 /// The answer to CompleteMultipartUpload.
 #[derive(Deserialize, Debug)]
-pub struct Completed {
+pub struct CompleteMultipartUploadResult {
     /// The object's ETag.
     #[serde(rename = "ETag")]
     pub etag: String,
@@ -37,7 +37,7 @@ pub struct Completed {
 /// One page of ListParts.
 #[derive(Deserialize, Debug)]
 #[serde(rename_all = "PascalCase")]
-pub struct Parts {
+pub struct ListPartsResult {
     /// The parts.
     #[serde(rename = "Part", default)]
     pub parts: Vec<ListedPart>,
@@ -66,7 +66,7 @@ pub struct ListedPart {
 /// One page of ListObjectsV2.
 #[derive(Deserialize, Debug)]
 #[serde(rename_all = "PascalCase")]
-pub struct Objects {
+pub struct ListBucketResult {
     /// The objects.
     #[serde(rename = "Contents", default)]
     pub objects: Vec<ListedObject>,
@@ -95,7 +95,7 @@ pub struct ListedObject {
 /// One page of ListMultipartUploads.
 #[derive(Deserialize, Debug)]
 #[serde(rename_all = "PascalCase")]
-pub struct Uploads {
+pub struct ListMultipartUploadsResult {
     /// The uploads.
     #[serde(rename = "Upload", default)]
     pub uploads: Vec<ListedUpload>,
@@ -121,13 +121,13 @@ pub struct ListedUpload {
 }
 
 /// Reads an answer whose root is of this type.
-pub fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
+pub fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     let text = std::str::from_utf8(body).map_err(|_| "it is no text".to_owned())?;
     quick_xml::de::from_str(text).map_err(|error| format!("it is no XML of that kind: {error}"))
 }
 
 /// Reads an error of S3, if the root says that it is one.
-pub fn read_error(body: &[u8]) -> Option<StoreError> {
+pub fn parse_s3_error(body: &[u8]) -> Option<StoreError> {
     let text = std::str::from_utf8(body).ok()?;
     let root = text.split('<').find(|tag| tag.starts_with(|c: char| c.is_ascii_alphabetic()))?;
     let name = root.split(|c: char| !c.is_ascii_alphanumeric()).next()?;
@@ -138,12 +138,12 @@ pub fn read_error(body: &[u8]) -> Option<StoreError> {
 }
 
 /// Reads an error of S3, or a migration store's (JSON).
-pub fn read_refusal(body: &[u8]) -> StoreError {
-    read_error(body).or_else(|| serde_json::from_slice(body).ok()).unwrap_or_default()
+pub fn parse_error_body(body: &[u8]) -> StoreError {
+    parse_s3_error(body).or_else(|| serde_json::from_slice(body).ok()).unwrap_or_default()
 }
 
 /// What completes an upload.
-pub fn complete(parts: &BTreeMap<u32, String>) -> String {
+pub fn complete_request_body(parts: &BTreeMap<u32, String>) -> String {
     let mut out = String::from("<CompleteMultipartUpload xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">");
     for (number, etag) in parts {
         let etag = quick_xml::escape::escape(etag.as_str());
@@ -156,18 +156,23 @@ pub fn complete(parts: &BTreeMap<u32, String>) -> String {
 /// The fuzz target `xml`: any bytes, read as every answer there is. What completes an upload must name its parts as the
 /// store listed them.
 pub fn fuzz(body: &[u8]) {
-    let _ = (read::<Created>(body), read::<Completed>(body), read::<Objects>(body), read::<Uploads>(body));
-    let _ = read_refusal(body);
-    let Ok(page) = read::<Parts>(body) else { return };
+    let _ = (
+        parse::<InitiateMultipartUploadResult>(body),
+        parse::<CompleteMultipartUploadResult>(body),
+        parse::<ListBucketResult>(body),
+        parse::<ListMultipartUploadsResult>(body),
+    );
+    let _ = parse_error_body(body);
+    let Ok(page) = parse::<ListPartsResult>(body) else { return };
     let listed = etags(page);
-    let again = read(complete(&listed).as_bytes()).expect("what completes an upload is XML");
-    assert_eq!(etags(again), listed, "an upload is completed with the parts that the store listed");
+    let reparsed = parse(complete_request_body(&listed).as_bytes()).expect("what completes an upload is XML");
+    assert_eq!(etags(reparsed), listed, "an upload is completed with the parts that the store listed");
 }
 
 // An ETag has no spaces, and a reader of XML drops those at its ends.
-fn etags(page: Parts) -> BTreeMap<u32, String> {
-    let sound = page.parts.into_iter().filter(|part| part.etag.bytes().all(|byte| byte.is_ascii_graphic()));
-    sound.map(|part| (part.part_number, part.etag)).collect()
+fn etags(page: ListPartsResult) -> BTreeMap<u32, String> {
+    let valid = page.parts.into_iter().filter(|part| part.etag.bytes().all(|byte| byte.is_ascii_graphic()));
+    valid.map(|part| (part.part_number, part.etag)).collect()
 }
 
 #[cfg(test)]
@@ -175,47 +180,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_read() {
+    fn parses_s3_responses() {
         let parts = br#"<?xml version="1.0"?><ListPartsResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/"><Bucket>b</Bucket>
             <IsTruncated>true</IsTruncated><NextPartNumberMarker>2</NextPartNumberMarker>
             <Part><PartNumber>1</PartNumber><ETag>&quot;a&quot;</ETag><Size>5</Size></Part>
             <Part><PartNumber>2</PartNumber><ETag>"b"</ETag><Size>6</Size></Part></ListPartsResult>"#;
-        let parts: Parts = read(parts).unwrap();
+        let parts: ListPartsResult = parse(parts).unwrap();
         assert_eq!(
             (parts.parts.len(), parts.is_truncated, parts.next_part_number_marker),
             (2, true, Some(2))
         );
         assert_eq!(parts.parts[0].etag, "\"a\"");
-        let none: Uploads = read(
+        let none: ListMultipartUploadsResult = parse(
             b"<ListMultipartUploadsResult><IsTruncated>false</IsTruncated></ListMultipartUploadsResult>",
         )
         .unwrap();
         assert!(none.uploads.is_empty());
-        assert!(read::<Created>(b"<InitiateMultipartUploadResult></InitiateMultipartUploadResult>").is_err());
-        assert!(read::<Created>(b"\xff").is_err());
+        assert!(
+            parse::<InitiateMultipartUploadResult>(
+                b"<InitiateMultipartUploadResult></InitiateMultipartUploadResult>"
+            )
+            .is_err()
+        );
+        assert!(parse::<InitiateMultipartUploadResult>(b"\xff").is_err());
     }
 
     #[test]
-    fn errors_are_told_from_answers() {
-        let error = read_error(
+    fn distinguishes_errors_from_results() {
+        let error = parse_s3_error(
             b"<?xml version=\"1.0\"?>\n<Error><Code>SlowDown</Code><Message>please</Message></Error>",
         )
         .unwrap();
         assert_eq!((&error.code[..], &error.message[..]), ("SlowDown", "please"));
         assert!(
-            read_error(b"<CompleteMultipartUploadResult><ETag>e</ETag></CompleteMultipartUploadResult>")
+            parse_s3_error(b"<CompleteMultipartUploadResult><ETag>e</ETag></CompleteMultipartUploadResult>")
                 .is_none()
         );
-        assert!(read_error(b"").is_none());
-        assert!(read_error(b"<Error><broken").is_some());
+        assert!(parse_s3_error(b"").is_none());
+        assert!(parse_s3_error(b"<Error><broken").is_some());
     }
 
     #[test]
-    fn the_fuzz_corpus_passes() {
-        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fuzz/corpus/xml");
-        let entries = std::fs::read_dir(folder).unwrap();
+    fn fuzz_corpus_passes() {
+        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fuzz/corpus/xml");
+        let entries = std::fs::read_dir(dir).unwrap();
         let paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
-        assert!(!paths.is_empty(), "{folder} is empty");
+        assert!(!paths.is_empty(), "{dir} is empty");
         for path in paths {
             // Shown if it panics.
             println!("{}", path.display());

@@ -30,7 +30,7 @@ pub(crate) struct ConnectionLimits {
     /// The most connections at a time.
     connections: usize,
     /// The port accepts at most the process's file descriptor limit divided by this number.
-    files_each: usize,
+    fd_limit_divisor: usize,
     /// The number of bytes that a peer must send to complete its handshake.
     handshake_bytes: usize,
     /// The time allowed for the handshake.
@@ -38,17 +38,17 @@ pub(crate) struct ConnectionLimits {
 }
 
 /// For clients and the other nodes. The preface has 24 bytes.
-pub(crate) const GRPC: ConnectionLimits = ConnectionLimits {
+pub(crate) const GRPC_LIMITS: ConnectionLimits = ConnectionLimits {
     connections: 16384,
-    files_each: 2,
+    fd_limit_divisor: 2,
     handshake_bytes: 24,
     handshake_timeout: Duration::from_secs(10),
 };
 /// For operators, who ask one short question with each connection. An answer takes as long as it takes to ask
 /// every controller in vain.
-pub(crate) const HTTP: ConnectionLimits = ConnectionLimits {
+pub(crate) const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
     connections: 128,
-    files_each: 8,
+    fd_limit_divisor: 8,
     handshake_bytes: usize::MAX,
     handshake_timeout: Duration::from_secs(30),
 };
@@ -57,7 +57,7 @@ impl ConnectionLimits {
     // Looked up each time, as an operator may change it while the process runs.
     fn connections_max(self) -> usize {
         let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
-        self.connections.min(files.unwrap_or(usize::MAX) / self.files_each)
+        self.connections.min(files.unwrap_or(usize::MAX) / self.fd_limit_divisor)
     }
 }
 
@@ -72,14 +72,21 @@ pub(crate) struct Acceptor {
     limits: ConnectionLimits,
     open: Arc<AtomicUsize>,
     /// Connections that may not have completed their handshake, oldest first.
-    pending: VecDeque<Weak<Slot>>,
-    pause: Option<Pin<Box<Sleep>>>,
+    pending: VecDeque<Weak<ConnectionPermit>>,
+    retry_delay: Option<Pin<Box<Sleep>>>,
     warned_at: Option<Instant>,
 }
 
 impl Acceptor {
     pub(crate) fn new(socket: TcpListener, limits: ConnectionLimits) -> Self {
-        Self { socket, limits, open: Arc::default(), pending: VecDeque::new(), pause: None, warned_at: None }
+        Self {
+            socket,
+            limits,
+            open: Arc::default(),
+            pending: VecDeque::new(),
+            retry_delay: None,
+            warned_at: None,
+        }
     }
 
     fn admit(&mut self, stream: TcpStream) -> Option<Connection> {
@@ -93,32 +100,36 @@ impl Acceptor {
         }
         // Nagle's delay on accepted sockets would add 40 ms to small answers.
         drop(stream.set_nodelay(true));
-        let slot = Slot::enter(&self.open);
-        self.pending.push_back(Arc::downgrade(&slot));
-        self.forget_settled();
-        Some(Connection::new(stream, slot, self.limits))
+        let permit = ConnectionPermit::acquire(&self.open);
+        self.pending.push_back(Arc::downgrade(&permit));
+        self.prune_pending();
+        Some(Connection::new(stream, permit, self.limits))
     }
 
     // Those at the front that are gone or may stay.
-    fn forget_settled(&mut self) {
-        while self.pending.front().is_some_and(|slot| slot.upgrade().is_none_or(|slot| slot.is_settled())) {
+    fn prune_pending(&mut self) {
+        while self
+            .pending
+            .front()
+            .is_some_and(|permit| permit.upgrade().is_none_or(|permit| permit.is_established_or_released()))
+        {
             self.pending.pop_front();
         }
     }
 
     // Its place is free at once; its socket closes as soon as the server looks at it.
     fn evict(&mut self) -> bool {
-        while let Some(slot) = self.pending.pop_front() {
-            if let Some(slot) = slot.upgrade().filter(|slot| !slot.is_settled()) {
-                slot.leave();
-                slot.evicted.cancel();
+        while let Some(permit) = self.pending.pop_front() {
+            if let Some(permit) = permit.upgrade().filter(|permit| !permit.is_established_or_released()) {
+                permit.release();
+                permit.evicted.cancel();
                 return true;
             }
         }
         false
     }
 
-    fn warn(&mut self, what: &str, error: Option<&io::Error>) {
+    fn warn(&mut self, message: &str, error: Option<&io::Error>) {
         let now = Instant::now();
         if self.warned_at.is_none_or(|last| now - last >= WARN_INTERVAL) {
             self.warned_at = Some(now);
@@ -127,7 +138,7 @@ impl Acceptor {
                 open,
                 max = self.limits.connections_max(),
                 error = error.map(tracing::field::display),
-                "{what}"
+                "{message}"
             );
         }
     }
@@ -139,9 +150,9 @@ impl Stream for Acceptor {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let acceptor = self.get_mut();
         loop {
-            if let Some(pause) = &mut acceptor.pause {
-                ready!(pause.as_mut().poll(cx));
-                acceptor.pause = None;
+            if let Some(delay) = &mut acceptor.retry_delay {
+                ready!(delay.as_mut().poll(cx));
+                acceptor.retry_delay = None;
             }
             match ready!(acceptor.socket.poll_accept(cx)) {
                 Ok((stream, _)) => {
@@ -151,7 +162,7 @@ impl Stream for Acceptor {
                 }
                 Err(error) => {
                     acceptor.warn("cannot accept connections", Some(&error));
-                    acceptor.pause = Some(Box::pin(sleep(RETRY_DELAY)));
+                    acceptor.retry_delay = Some(Box::pin(sleep(RETRY_DELAY)));
                 }
             }
         }
@@ -159,7 +170,7 @@ impl Stream for Acceptor {
 }
 
 /// One connection's share of the limit.
-struct Slot {
+struct ConnectionPermit {
     open: Arc<AtomicUsize>,
     /// Whether it is one of `open`.
     counted: AtomicBool,
@@ -168,34 +179,34 @@ struct Slot {
     evicted: CancellationToken,
 }
 
-impl Slot {
-    fn enter(open: &Arc<AtomicUsize>) -> Arc<Self> {
+impl ConnectionPermit {
+    fn acquire(open: &Arc<AtomicUsize>) -> Arc<Self> {
         open.fetch_add(1, Ordering::AcqRel);
         let (counted, established) = (AtomicBool::new(true), AtomicBool::new(false));
         Arc::new(Self { open: open.clone(), counted, established, evicted: CancellationToken::new() })
     }
 
-    fn is_settled(&self) -> bool {
+    fn is_established_or_released(&self) -> bool {
         self.established.load(Ordering::Acquire) || !self.counted.load(Ordering::Acquire)
     }
 
-    fn leave(&self) {
+    fn release(&self) {
         if self.counted.swap(false, Ordering::AcqRel) {
             self.open.fetch_sub(1, Ordering::AcqRel);
         }
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.leave();
+        self.release();
     }
 }
 
 /// An accepted connection.
 pub(crate) struct Connection {
     stream: TcpStream,
-    slot: Arc<Slot>,
+    permit: Arc<ConnectionPermit>,
     /// `None` once the handshake is complete.
     handshake: Option<Handshake>,
 }
@@ -204,27 +215,27 @@ pub(crate) struct Connection {
 struct Handshake {
     /// The number of bytes still to be received.
     bytes: usize,
-    late: Pin<Box<Sleep>>,
+    timeout: Pin<Box<Sleep>>,
     evicted: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 impl Connection {
-    fn new(stream: TcpStream, slot: Arc<Slot>, limits: ConnectionLimits) -> Self {
-        let evicted = Box::pin(slot.evicted.clone().cancelled_owned());
+    fn new(stream: TcpStream, permit: Arc<ConnectionPermit>, limits: ConnectionLimits) -> Self {
+        let evicted = Box::pin(permit.evicted.clone().cancelled_owned());
         let handshake = Handshake {
             bytes: limits.handshake_bytes,
-            late: Box::pin(sleep(limits.handshake_timeout)),
+            timeout: Box::pin(sleep(limits.handshake_timeout)),
             evicted,
         };
-        Self { stream, slot, handshake: Some(handshake) }
+        Self { stream, permit, handshake: Some(handshake) }
     }
 
     // Asked at every turn, not only when there is nothing to read: a server may be waiting to write, or for its answer.
-    fn check(&mut self, cx: &mut Context<'_>) -> io::Result<&mut TcpStream> {
-        let over = self.handshake.as_mut().is_some_and(|handshake| {
-            handshake.late.as_mut().poll(cx).is_ready() || handshake.evicted.as_mut().poll(cx).is_ready()
+    fn check_handshake(&mut self, cx: &mut Context<'_>) -> io::Result<&mut TcpStream> {
+        let expired = self.handshake.as_mut().is_some_and(|handshake| {
+            handshake.timeout.as_mut().poll(cx).is_ready() || handshake.evicted.as_mut().poll(cx).is_ready()
         });
-        if over {
+        if expired {
             Err(io::Error::new(io::ErrorKind::TimedOut, "its time is over"))
         } else {
             Ok(&mut self.stream)
@@ -240,11 +251,11 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let before = buffer.filled().len();
-        let polled = Pin::new(this.check(cx)?).poll_read(cx, buffer);
+        let polled = Pin::new(this.check_handshake(cx)?).poll_read(cx, buffer);
         if let Some(handshake) = &mut this.handshake {
             handshake.bytes = handshake.bytes.saturating_sub(buffer.filled().len() - before);
             if handshake.bytes == 0 {
-                this.slot.established.store(true, Ordering::Release);
+                this.permit.established.store(true, Ordering::Release);
                 this.handshake = None;
             }
         }
@@ -254,11 +265,11 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(self.get_mut().check(cx)?).poll_write(cx, bytes)
+        Pin::new(self.get_mut().check_handshake(cx)?).poll_write(cx, bytes)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(self.get_mut().check(cx)?).poll_flush(cx)
+        Pin::new(self.get_mut().check_handshake(cx)?).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -270,7 +281,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(self.get_mut().check(cx)?).poll_write_vectored(cx, slices)
+        Pin::new(self.get_mut().check_handshake(cx)?).poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -304,11 +315,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_oldest_silent_connection_makes_room_and_one_that_spoke_does_not() {
-        let mut acceptor = acceptor(GRPC).await;
-        let (mut spoke, mut first) = pair(&mut acceptor).await;
-        spoke.write_all(&[7; GRPC.handshake_bytes]).await.expect("open");
-        first.read_exact(&mut [0; GRPC.handshake_bytes]).await.expect("it spoke");
+    async fn evicts_oldest_connection_without_handshake() {
+        let mut acceptor = acceptor(GRPC_LIMITS).await;
+        let (mut established, mut first) = pair(&mut acceptor).await;
+        established.write_all(&[7; GRPC_LIMITS.handshake_bytes]).await.expect("open");
+        first.read_exact(&mut [0; GRPC_LIMITS.handshake_bytes]).await.expect("it spoke");
         let (_idle, mut second) = pair(&mut acceptor).await;
         let (_also_idle, mut third) = pair(&mut acceptor).await;
         assert_eq!(acceptor.open.load(Ordering::Relaxed), 3);
@@ -318,26 +329,26 @@ mod tests {
         assert_eq!(second.read_u8().await.expect_err("evicted").kind(), io::ErrorKind::TimedOut);
         assert!(acceptor.evict() && third.read_u8().await.is_err());
         assert!(!acceptor.evict(), "only one is left, and it spoke");
-        spoke.write_all(b"x").await.expect("open");
+        established.write_all(b"x").await.expect("open");
         assert_eq!(first.read_u8().await.expect("it goes on"), b'x');
         drop((first, second, third));
         assert_eq!(acceptor.open.load(Ordering::Relaxed), 0);
     }
 
     #[tokio::test]
-    async fn who_says_too_little_in_time_is_dropped() {
-        let mut acceptor = acceptor(GRPC).await;
+    async fn incomplete_handshake_times_out() {
+        let mut acceptor = acceptor(GRPC_LIMITS).await;
         let (mut client, mut connection) = pair(&mut acceptor).await;
-        client.write_all(&[7; GRPC.handshake_bytes - 1]).await.expect("open");
-        connection.read_exact(&mut [0; GRPC.handshake_bytes - 1]).await.expect("these came");
+        client.write_all(&[7; GRPC_LIMITS.handshake_bytes - 1]).await.expect("open");
+        connection.read_exact(&mut [0; GRPC_LIMITS.handshake_bytes - 1]).await.expect("these came");
         tokio::time::pause();
-        tokio::time::advance(GRPC.handshake_timeout).await;
+        tokio::time::advance(GRPC_LIMITS.handshake_timeout).await;
         assert_eq!(connection.read_u8().await.expect_err("late").kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
-    async fn an_operators_question_gives_no_right_to_stay() {
-        let mut acceptor = acceptor(HTTP).await;
+    async fn http_connection_stays_evictable() {
+        let mut acceptor = acceptor(HTTP_LIMITS).await;
         let (mut client, mut connection) = pair(&mut acceptor).await;
         client.write_all(&[7; 1000]).await.expect("open");
         connection.read_exact(&mut [0; 1000]).await.expect("these came");

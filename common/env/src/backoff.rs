@@ -41,9 +41,9 @@ mod tests {
     use super::*;
 
     /// Always draws the largest value (`true`) or the smallest.
-    struct Extreme(bool);
+    struct ExtremeRandom(bool);
 
-    impl Random for Extreme {
+    impl Random for ExtremeRandom {
         fn next_u64(&self) -> u64 {
             0
         }
@@ -54,14 +54,14 @@ mod tests {
     }
 
     #[test]
-    fn delays_double_up_to_the_maximum_and_jitter_takes_off_at_most_half() {
+    fn delays_double_up_to_max_with_equal_jitter() {
         let delays = |largest| {
             let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
-            (0..8).map(|_| backoff.next_delay(&Extreme(largest)).as_millis()).collect::<Vec<_>>()
+            (0..8).map(|_| backoff.next_delay(&ExtremeRandom(largest)).as_millis()).collect::<Vec<_>>()
         };
         assert_eq!(delays(true), [10, 20, 40, 80, 160, 320, 500, 500]);
         assert_eq!(delays(false), [5, 10, 20, 40, 80, 160, 250, 250]);
         let backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
-        assert_eq!(backoff.delay_after(u32::MAX, &Extreme(true)).as_millis(), 500);
+        assert_eq!(backoff.delay_after(u32::MAX, &ExtremeRandom(true)).as_millis(), 500);
     }
 }

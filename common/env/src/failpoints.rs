@@ -38,7 +38,7 @@ pub mod failpoint {
         /// A chunk of a moving shard is asked for with a few bytes as its bound: one row a chunk.
         TINY_TRANSFER_CHUNK = "tiny_transfer_chunk";
         /// A move pipelines the chunks of its base copy although there is client traffic.
-        HASTY_MOVE = "hasty_move";
+        FORCED_MOVE_PIPELINING = "hasty_move";
         /// A log entry takes one proposal only.
         TINY_ENTRY = "tiny_entry";
         /// A read of the log for a follower returns one entry.
@@ -50,15 +50,15 @@ pub mod failpoint {
         /// A snapshot is built although few entries were applied since the last one.
         EARLY_SNAPSHOT = "early_snapshot";
         /// A purge keeps nothing that the snapshot covers.
-        GREEDY_PURGE = "greedy_purge";
+        FULL_LOG_PURGE = "greedy_purge";
         /// A stream of appends is given up long before its time.
         EARLY_APPEND_TIMEOUT = "early_append_timeout";
         /// A proposal is refused as overloaded before it is queued.
         REFUSED_PROPOSAL = "refused_proposal";
         /// The answer to a proposal that was applied is replaced by "unknown".
-        LOST_PROPOSAL_ANSWER = "lost_proposal_answer";
+        LOST_PROPOSAL_RESPONSE = "lost_proposal_answer";
         /// A leader's reconciler hands its leadership to another voter.
-        FORCED_HAND_OVER = "forced_hand_over";
+        FORCED_LEADER_TRANSFER = "forced_hand_over";
         /// The reconciler sleeps through a wake-up: its timer must save it.
         LOST_WAKE_UP = "lost_wake_up";
         /// The reconciler forgets what it is doing and begins anew.
@@ -86,21 +86,21 @@ pub mod probe {
         /// A replica became leader.
         ELECTION_WON = "election_won";
         /// A leader asked another voter to lead, and it does.
-        LEADER_HANDED_OVER = "leader_handed_over";
+        LEADER_TRANSFERRED = "leader_handed_over";
         /// A snapshot was built.
         SNAPSHOT_BUILT = "snapshot_built";
         /// A snapshot from a leader was installed.
         SNAPSHOT_INSTALLED = "snapshot_installed";
         /// A replica applied an entry whose rows came as a table.
-        TABLE_TAKEN = "table_taken";
+        SST_INGESTED = "table_taken";
         /// The log was purged.
         LOG_PURGED = "log_purged";
         /// The voters of a group were changed.
         REPLICA_REPLACED = "replica_replaced";
         /// A group's leader recorded a new configuration.
-        MOVE_ADOPTED = "move_adopted";
+        CONFIG_APPLIED = "move_adopted";
         /// A step of some work, such as a chunk of a copy, was proposed while the one before it was being recorded.
-        STEP_AHEAD = "step_ahead";
+        STEP_PIPELINED = "step_ahead";
         /// The first chunk of a moving shard was recorded at the new owner.
         MOVE_FIRST_CHUNK = "move_first_chunk";
         /// A further chunk of the base copy was recorded.
@@ -120,7 +120,7 @@ pub mod probe {
         /// A request of a configuration that is over was refused.
         STALE_CONFIG_REFUSED = "stale_config_refused";
         /// An operation was sent to another group.
-        WRONG_GROUP_ANSWERED = "wrong_group_answered";
+        WRONG_GROUP_RETURNED = "wrong_group_answered";
         /// A group became read-only for a cloud migration.
         GROUP_FROZEN = "group_frozen";
         /// An upload that had been begun earlier was gone on with.
@@ -131,17 +131,17 @@ pub mod probe {
 }
 
 /// How the seeded faults are drawn.
-const ACTIVE_IN: u64 = 4;
-const FIRES_IN: u64 = 20;
+const ENABLE_ONE_IN: u64 = 4;
+const FIRE_ONE_IN: u64 = 20;
 
 /// The failpoints and code probes of an environment. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Failpoints(Option<Arc<Mutex<Seeded>>>);
+pub struct Failpoints(Option<Arc<Mutex<SeededState>>>);
 
-struct Seeded {
+struct SeededState {
     seed: u64,
     quiet: bool,
-    favoured: BTreeSet<&'static str>,
+    forced: BTreeSet<&'static str>,
     failpoints: BTreeMap<&'static str, FailpointState>,
     probes: BTreeMap<&'static str, u64>,
     hook: Option<Hook>,
@@ -171,10 +171,10 @@ impl Failpoints {
 
     /// Failpoints that follow from `seed`.
     pub fn seeded(seed: u64) -> Self {
-        let seeded = Seeded {
+        let seeded = SeededState {
             seed,
             quiet: false,
-            favoured: BTreeSet::new(),
+            forced: BTreeSet::new(),
             failpoints: BTreeMap::new(),
             probes: BTreeMap::new(),
             hook: None,
@@ -183,7 +183,7 @@ impl Failpoints {
     }
 
     /// Probes are counted and nothing ever fires.
-    pub fn counting() -> Self {
+    pub fn probes_only() -> Self {
         let faults = Self::seeded(0);
         faults.set_quiet(true);
         faults
@@ -191,22 +191,22 @@ impl Failpoints {
 
     /// From now on this failpoint fires every other time, whatever the seed says, and when all else is quiet too: what it makes happen
     /// would otherwise be too rare to be tested.
-    pub fn favour(&self, failpoint: &'static str) {
+    pub fn force(&self, failpoint: &'static str) {
         if let Some(seeded) = &self.0 {
-            seeded.lock().favoured.insert(failpoint);
+            seeded.lock().forced.insert(failpoint);
         }
     }
 
-    /// Ends what [`Failpoints::favour`] began.
-    pub fn forget(&self, failpoint: &'static str) {
+    /// Ends what [`Failpoints::force`] began.
+    pub fn unforce(&self, failpoint: &'static str) {
         if let Some(seeded) = &self.0 {
-            seeded.lock().favoured.remove(failpoint);
+            seeded.lock().forced.remove(failpoint);
         }
     }
 
     /// Whether anybody counts: what only a probe needs to know need not be found out otherwise.
     #[inline]
-    pub fn counts(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.0.is_some()
     }
 
@@ -216,15 +216,15 @@ impl Failpoints {
         self.0.as_ref().is_some_and(|seeded| seeded.lock().fires(failpoint))
     }
 
-    /// `odd` if the fault at `failpoint` is to happen now, else `normal`.
+    /// `injected` if the fault at `failpoint` is to happen now, else `normal`.
     #[inline]
-    pub fn choose<T>(&self, failpoint: &'static str, normal: T, odd: T) -> T {
-        if self.fires(failpoint) { odd } else { normal }
+    pub fn choose<T>(&self, failpoint: &'static str, normal: T, injected: T) -> T {
+        if self.fires(failpoint) { injected } else { normal }
     }
 
     /// Counts that `probe` was passed.
     #[inline]
-    pub fn seen(&self, probe: &'static str) {
+    pub fn hit(&self, probe: &'static str) {
         let Some(seeded) = &self.0 else { return };
         let hook = {
             let mut seeded = seeded.lock();
@@ -275,13 +275,15 @@ impl Failpoints {
     }
 }
 
-impl Seeded {
+impl SeededState {
     fn fires(&mut self, name: &'static str) -> bool {
         let seed = self.seed;
         let failpoint = self.failpoints.entry(name).or_insert_with(|| FailpointState::new(seed, name));
-        let fires = match self.favoured.contains(name) {
+        let fires = match self.forced.contains(name) {
             true => failpoint.random.next_u64().is_multiple_of(2),
-            false => !self.quiet && failpoint.active && failpoint.random.next_u64().is_multiple_of(FIRES_IN),
+            false => {
+                !self.quiet && failpoint.active && failpoint.random.next_u64().is_multiple_of(FIRE_ONE_IN)
+            }
         };
         if !fires {
             return false;
@@ -293,9 +295,9 @@ impl Seeded {
 
 impl FailpointState {
     fn new(seed: u64, name: &str) -> Self {
-        let own = name.bytes().fold(seed, |hash, byte| mix(hash ^ u64::from(byte)));
-        let random = Rng::new(own);
-        Self { active: random.next_u64().is_multiple_of(ACTIVE_IN), random, fired: 0 }
+        let failpoint_seed = name.bytes().fold(seed, |hash, byte| mix(hash ^ u64::from(byte)));
+        let random = Rng::new(failpoint_seed);
+        Self { active: random.next_u64().is_multiple_of(ENABLE_ONE_IN), random, fired: 0 }
     }
 }
 
@@ -309,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quarter_of_the_seeds_use_a_failpoint_and_then_a_twentieth_of_the_calls_fires() {
+    fn enable_and_fire_rates_match_probabilities() {
         let active: Vec<_> = (0..1000)
             .map(|seed| firings(seed, failpoint::TINY_ENTRY).iter().filter(|fired| **fired).count())
             .filter(|count| *count > 0)
@@ -319,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_fires_the_same_and_other_failpoints_do_not_matter() {
+    fn firing_is_deterministic_and_independent_per_failpoint() {
         let seed =
             (0..100).find(|seed| firings(*seed, failpoint::TINY_ENTRY).contains(&true)).expect("a seed");
         let faults = Failpoints::seeded(seed);
@@ -335,24 +337,24 @@ mod tests {
     #[test]
     fn production_neither_fires_nor_counts() {
         let faults = Failpoints::none();
-        faults.seen(probe::DEDUP_HIT);
+        faults.hit(probe::DEDUP_HIT);
         assert!(failpoint::ALL.iter().all(|failpoint| !faults.fires(failpoint)));
         assert!(faults.probes().is_empty() && faults.fired().is_empty());
     }
 
     #[test]
-    fn every_hook_is_called_in_turn() {
-        let (faults, called) = (Failpoints::counting(), Arc::new(Mutex::new(Vec::new())));
+    fn hooks_run_in_registration_order() {
+        let (faults, called) = (Failpoints::probes_only(), Arc::new(Mutex::new(Vec::new())));
         for number in 0..3 {
             let called = called.clone();
             faults.on_probe(move |probe| called.lock().push((number, probe)));
         }
-        faults.seen(probe::MOVE_SEALED);
+        faults.hit(probe::MOVE_SEALED);
         assert_eq!(*called.lock(), [0, 1, 2].map(|number| (number, probe::MOVE_SEALED)));
     }
 
     #[test]
-    fn names_are_there_once() {
+    fn names_are_unique() {
         let mut all: Vec<_> = failpoint::ALL.iter().chain(probe::ALL).collect();
         let count = all.len();
         all.sort();

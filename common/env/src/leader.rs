@@ -7,21 +7,21 @@ const HINTS_MAX: usize = 16;
 
 /// An attempt that did not reach the leader.
 #[derive(Debug)]
-pub struct Miss<A, E> {
+pub struct FailedAttempt<A, E> {
     /// Why the attempt failed.
     pub error: E,
     /// The replica that the answer named as the leader, if any.
     pub hint: Option<A>,
 }
 
-impl<A, E> Miss<A, E> {
+impl<A, E> FailedAttempt<A, E> {
     /// Returns a miss without a hint.
     pub fn new(error: E) -> Self {
         Self { error, hint: None }
     }
 }
 
-impl<E> Miss<String, E> {
+impl<E> FailedAttempt<String, E> {
     /// Returns a miss that names the leader's address. On the wire an empty address means "unknown".
     pub fn redirect(error: E, address: &str) -> Self {
         Self { error, hint: (!address.is_empty()).then(|| address.to_owned()) }
@@ -42,7 +42,7 @@ pub async fn find_leader<A, T, E, Fut>(
 ) -> Result<(A, T), Vec<E>>
 where
     A: Clone + PartialEq,
-    Fut: Future<Output = Result<T, Miss<A, E>>>,
+    Fut: Future<Output = Result<T, FailedAttempt<A, E>>>,
 {
     let mut queue = VecDeque::from(candidates);
     let (mut tried, mut errors, mut hints) = (Vec::new(), Vec::new(), 0);
@@ -50,13 +50,13 @@ where
         if tried.contains(&candidate) {
             continue;
         }
-        let miss = match attempt(candidate.clone()).await {
-            Ok(answer) => return Ok((candidate, answer)),
-            Err(miss) => miss,
+        let failed = match attempt(candidate.clone()).await {
+            Ok(response) => return Ok((candidate, response)),
+            Err(failed) => failed,
         };
         tried.push(candidate);
-        errors.push(miss.error);
-        if let Some(hint) = miss.hint.filter(|_| hints < HINTS_MAX) {
+        errors.push(failed.error);
+        if let Some(hint) = failed.hint.filter(|_| hints < HINTS_MAX) {
             hints += 1;
             queue.push_front(hint);
         }
@@ -70,27 +70,28 @@ mod tests {
 
     /// Searches among 1, 2 and 3. The error of an attempt is its candidate.
     async fn search(leader: usize, hint: fn(usize) -> Option<usize>) -> Result<usize, Vec<usize>> {
-        let attempt =
-            |at| async move { if at == leader { Ok(()) } else { Err(Miss { error: at, hint: hint(at) }) } };
+        let attempt = |at| async move {
+            if at == leader { Ok(()) } else { Err(FailedAttempt { error: at, hint: hint(at) }) }
+        };
         find_leader(vec![1, 2, 3], attempt).await.map(|(at, ())| at)
     }
 
     #[tokio::test]
-    async fn a_hint_is_tried_next_and_no_replica_twice() {
+    async fn hint_is_tried_next_and_no_replica_twice() {
         assert_eq!(search(3, |_| None).await, Ok(3));
         assert_eq!(search(9, |_| Some(9)).await, Ok(9));
         assert_eq!(search(0, |at| Some(4 - at)).await, Err(vec![1, 3, 2]));
     }
 
     #[tokio::test]
-    async fn endless_hints_do_not_make_the_search_endless() {
+    async fn number_of_followed_hints_is_bounded() {
         let errors = search(0, |at| Some(at + 10)).await.expect_err("there is no leader");
         assert_eq!(errors.len(), 3 + HINTS_MAX);
     }
 
     #[test]
-    fn an_empty_address_is_no_hint() {
-        assert_eq!(Miss::redirect((), "").hint, None);
-        assert_eq!(Miss::redirect((), "a:1").hint.as_deref(), Some("a:1"));
+    fn empty_address_gives_no_hint() {
+        assert_eq!(FailedAttempt::redirect((), "").hint, None);
+        assert_eq!(FailedAttempt::redirect((), "a:1").hint.as_deref(), Some("a:1"));
     }
 }

@@ -31,7 +31,7 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub struct CallError(#[source] pub BoxError);
 
 /// Whether an error, or one behind it, says that nobody listens at the address.
-pub fn is_refused(error: &(dyn std::error::Error + 'static)) -> bool {
+pub fn is_connection_refused(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |cause| cause.source());
     causes.any(|cause| {
         let error = cause.downcast_ref::<std::io::Error>();
@@ -43,7 +43,7 @@ pub fn is_refused(error: &(dyn std::error::Error + 'static)) -> bool {
 pub type GrpcService = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, CallError>;
 
 /// Whoever stands for the object stores of the world: a request in, an answer out. Cheap to clone.
-pub type StoreService =
+pub type ObjectStoreService =
     BoxCloneSyncService<http::Request<bytes::Bytes>, http::Response<bytes::Bytes>, std::io::Error>;
 
 /// A class of traffic. Each class has its own connection to a peer, which avoids head-of-line blocking.
@@ -113,7 +113,7 @@ pub trait Network: Send + Sync + 'static {
     async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError>;
 
     /// What answers for object stores; none: they are reached over HTTP, as they are.
-    fn stores(&self) -> Option<StoreService> {
+    fn object_store_service(&self) -> Option<ObjectStoreService> {
         None
     }
 }
@@ -133,7 +133,7 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a server probes its clients. Dead ones take room; and a snapshot that a dead leader has half
 /// sent holds up the next one's.
-pub const CLIENT_PROBE_INTERVAL: Duration = Duration::from_secs(4);
+pub const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 /// HTTP/2 windows: the defaults (64 KiB) stall large values.
 const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
@@ -142,7 +142,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 const FRAME_BYTES: u32 = 256 * 1024;
 /// The most calls at a time on one connection; further ones wait. A node has a few with another one for each
 /// group that both host, and of groups there are 1024 at most.
-const CALLS_MAX: u32 = 8192;
+const CONCURRENT_STREAMS_MAX: u32 = 8192;
 
 #[async_trait]
 impl Network for TcpNetwork {
@@ -160,7 +160,7 @@ impl Network for TcpNetwork {
         let fail = |source| NetworkError::Listen { address, source };
         let socket = TcpListener::bind(address).await.map_err(fail)?;
         let address = socket.local_addr().map_err(fail)?;
-        Ok(Box::new(Tcp { socket, address }))
+        Ok(Box::new(TcpGrpcListener { socket, address }))
     }
 }
 
@@ -178,28 +178,28 @@ fn connect_tcp(address: &str) -> Result<GrpcService, NetworkError> {
     Ok(BoxCloneSyncService::new(endpoint.connect_lazy().map_err(|error| CallError(error.into()))))
 }
 
-struct Tcp {
+struct TcpGrpcListener {
     socket: TcpListener,
     address: SocketAddr,
 }
 
 #[async_trait]
-impl Listener for Tcp {
+impl Listener for TcpGrpcListener {
     fn address(&self) -> SocketAddr {
         self.address
     }
 
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
-        let Tcp { socket, address } = *self;
+        let TcpGrpcListener { socket, address } = *self;
         Server::builder()
-            .http2_keepalive_interval(Some(CLIENT_PROBE_INTERVAL))
+            .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES)
-            .max_concurrent_streams(CALLS_MAX)
+            .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
             .add_routes(routes)
-            .serve_with_incoming_shutdown(Acceptor::new(socket, accept::GRPC), stop.cancelled_owned())
+            .serve_with_incoming_shutdown(Acceptor::new(socket, accept::GRPC_LIMITS), stop.cancelled_owned())
             .await
             .map_err(|source| NetworkError::Serve { address, source: source.into() })
     }
@@ -208,7 +208,7 @@ impl Listener for Tcp {
 /// Serves HTTP/1.1 to operators, with a lower connection limit than the gRPC port. Ends only with an error.
 ///
 /// A connection is for one question: answers must say that it closes, and it is cut when its time is over.
-pub async fn serve_operators(socket: TcpListener, routes: Routes) -> Result<(), BoxError> {
-    let acceptor = Acceptor::new(socket, accept::HTTP);
+pub async fn serve_http(socket: TcpListener, routes: Routes) -> Result<(), BoxError> {
+    let acceptor = Acceptor::new(socket, accept::HTTP_LIMITS);
     Ok(Server::builder().accept_http1(true).add_routes(routes).serve_with_incoming(acceptor).await?)
 }

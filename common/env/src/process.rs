@@ -20,20 +20,20 @@ thread_local! {
 
 /// The real process, or one of a simulation's, all of whose tasks run on one thread.
 #[derive(Clone, Copy)]
-pub struct Process(Option<&'static Pulse>);
+pub struct Process(Option<&'static PauseState>);
 
 #[derive(Default)]
-struct Pulse {
+struct PauseState {
     paused: AtomicBool,
     /// Tasks that would have run since.
-    woken: Mutex<Vec<Waker>>,
+    wakers: Mutex<Vec<Waker>>,
 }
 
 impl Process {
     /// One for a simulation, which has a few, and keeps them until it ends: this memory is never given back.
     pub fn simulated() -> Self {
-        let pulse: &'static Pulse = Box::leak(Box::default());
-        Self(Some(pulse))
+        let state: &'static PauseState = Box::leak(Box::default());
+        Self(Some(state))
     }
 
     /// That of the running task.
@@ -49,40 +49,40 @@ impl Process {
     {
         match self.0 {
             None => tokio::spawn(future),
-            Some(pulse) => tokio::spawn(Task { pulse, future: Box::pin(future) }),
+            Some(state) => tokio::spawn(PausableTask { state, future: Box::pin(future) }),
         }
     }
 
     /// Lets no task go on beyond its next await, or all of them, in the order in which they would have run. A
     /// simulation's only.
-    pub fn pause(self, paused: bool) {
-        let Some(pulse) = self.0 else { return };
-        pulse.paused.store(paused, Ordering::Relaxed);
+    pub fn set_paused(self, paused: bool) {
+        let Some(state) = self.0 else { return };
+        state.paused.store(paused, Ordering::Relaxed);
         if !paused {
-            let woken = std::mem::take(&mut *pulse.woken.lock());
-            woken.into_iter().for_each(Waker::wake);
+            let wakers = std::mem::take(&mut *state.wakers.lock());
+            wakers.into_iter().for_each(Waker::wake);
         }
     }
 }
 
 /// A task of a simulated process.
-struct Task<T> {
-    pulse: &'static Pulse,
+struct PausableTask<T> {
+    state: &'static PauseState,
     future: Pin<Box<dyn Future<Output = T> + Send>>,
 }
 
-impl<T> Future for Task<T> {
+impl<T> Future for PausableTask<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        let pulse = self.pulse;
-        if pulse.paused.load(Ordering::Relaxed) {
-            pulse.woken.lock().push(cx.waker().clone());
+        let state = self.state;
+        if state.paused.load(Ordering::Relaxed) {
+            state.wakers.lock().push(cx.waker().clone());
             return Poll::Pending;
         }
-        let outside = CURRENT.replace(Process(Some(pulse)));
+        let previous = CURRENT.replace(Process(Some(state)));
         let polled = self.future.as_mut().poll(cx);
-        CURRENT.set(outside);
+        CURRENT.set(previous);
         polled
     }
 }
@@ -96,25 +96,25 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_paused_process_does_nothing_and_catches_up() {
-        let (process, began) = (Process::simulated(), Instant::now());
+    async fn paused_process_runs_no_tasks_until_resumed() {
+        let (process, started) = (Process::simulated(), Instant::now());
         // The second task is the first one's, and of its process therefore.
         let outer = process.spawn(async move {
             let inner = Process::current().spawn(async move {
                 sleep(Duration::from_secs(2)).await;
-                began.elapsed().as_secs()
+                started.elapsed().as_secs()
             });
             sleep(Duration::from_secs(1)).await;
-            (began.elapsed().as_secs(), inner.await.expect("it ends"))
+            (started.elapsed().as_secs(), inner.await.expect("it ends"))
         });
         sleep(Duration::from_millis(500)).await;
-        process.pause(true);
+        process.set_paused(true);
         let aborted = process.spawn(std::future::pending::<()>());
         aborted.abort();
         assert!(aborted.await.is_err_and(|error| error.is_cancelled()), "also a paused task can be ended");
         sleep(Duration::from_secs(9)).await;
         assert!(!outer.is_finished());
-        process.pause(false);
+        process.set_paused(false);
         assert_eq!(outer.await.expect("it ends"), (9, 9));
         assert!(Process::current().0.is_none(), "whoever pauses is none of them");
     }

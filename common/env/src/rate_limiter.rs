@@ -13,18 +13,18 @@ const BURST: Duration = Duration::from_millis(90);
 /// A limit on bytes per second, on tokio's clock. Clones share the budget, and callers are served in order of arrival.
 #[derive(Clone, Debug)]
 pub struct RateLimiter {
-    shared: Arc<Shared>,
+    shared: Arc<LimiterInner>,
     max_wait: Option<Duration>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
+struct LimiterInner {
+    state: Mutex<LimiterState>,
     rate_changed: Notify,
 }
 
 #[derive(Debug)]
-struct State {
+struct LimiterState {
     /// 0 means no limit.
     bytes_per_second: u64,
     /// When all bytes reserved so far are due. `None` before the first reservation at the current rate.
@@ -34,8 +34,8 @@ struct State {
 impl RateLimiter {
     /// Returns a limiter that admits `bytes_per_second`; 0 means no limit.
     pub fn new(bytes_per_second: u64) -> Self {
-        let state = Mutex::new(State { bytes_per_second, reserved_until: None });
-        Self { shared: Arc::new(Shared { state, rate_changed: Notify::new() }), max_wait: None }
+        let state = Mutex::new(LimiterState { bytes_per_second, reserved_until: None });
+        Self { shared: Arc::new(LimiterInner { state, rate_changed: Notify::new() }), max_wait: None }
     }
 
     /// Caps each wait at `max_wait`, even if the rate is exceeded, for streams whose peer times out on silence.
@@ -47,7 +47,7 @@ impl RateLimiter {
     pub fn set_rate(&self, bytes_per_second: u64) {
         let mut state = self.shared.state.lock();
         if state.bytes_per_second != bytes_per_second {
-            *state = State { bytes_per_second, reserved_until: None };
+            *state = LimiterState { bytes_per_second, reserved_until: None };
             self.shared.rate_changed.notify_waiters();
         }
     }
@@ -95,8 +95,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn clones_share_the_rate_and_idle_time_is_not_saved_up() {
-        let (limiter, began) = (RateLimiter::new(1_000_000), Instant::now());
+    async fn clones_share_rate_and_idle_time_does_not_accumulate() {
+        let (limiter, started) = (RateLimiter::new(1_000_000), Instant::now());
         let mut tasks = tokio::task::JoinSet::new();
         for limiter in vec![limiter.clone(); 4] {
             tasks.spawn(async move {
@@ -106,32 +106,32 @@ mod tests {
             });
         }
         tasks.join_all().await;
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         assert!((3.9..4.1).contains(&seconds), "4 MB at 1 MB/s took {seconds} s");
 
         tokio::time::sleep(Duration::from_secs(60)).await;
-        let began = Instant::now();
+        let started = Instant::now();
         limiter.acquire(1_000_000).await;
-        assert!(began.elapsed() >= Duration::from_millis(900), "an idle minute was saved up");
+        assert!(started.elapsed() >= Duration::from_millis(900), "an idle minute was saved up");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_rate_applies_to_a_caller_that_is_waiting() {
+    async fn rate_change_applies_to_waiting_caller() {
         for (new_rate, expected_seconds) in [(0, 1), (500, 3)] {
-            let (limiter, began) = (RateLimiter::new(1), Instant::now());
+            let (limiter, started) = (RateLimiter::new(1), Instant::now());
             let raise = async {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 limiter.set_rate(new_rate);
             };
             tokio::join!(limiter.acquire(1000), raise);
-            assert_eq!(began.elapsed().as_secs(), expected_seconds);
+            assert_eq!(started.elapsed().as_secs(), expected_seconds);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn no_wait_exceeds_the_cap() {
-        let (limiter, began) = (RateLimiter::new(1).with_max_wait(Duration::from_secs(3)), Instant::now());
+        let (limiter, started) = (RateLimiter::new(1).with_max_wait(Duration::from_secs(3)), Instant::now());
         tokio::join!(limiter.acquire(1 << 20), limiter.acquire(1 << 20));
-        assert_eq!(began.elapsed().as_secs(), 3);
+        assert_eq!(started.elapsed().as_secs(), 3);
     }
 }

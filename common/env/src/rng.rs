@@ -99,7 +99,7 @@ impl Rng {
     ///
     /// # Panics
     /// If `numbers` is empty.
-    pub fn of(&self, numbers: &[u64]) -> u64 {
+    pub fn one_of(&self, numbers: &[u64]) -> u64 {
         numbers[self.index(numbers.len())]
     }
 

@@ -22,9 +22,9 @@ impl ShardConfig {
         ConfigNum(self.num)
     }
 
-    /// Who owns `shard`; [`GroupId::NOBODY`] for a shard that does not exist.
+    /// Who owns `shard`; [`GroupId::UNASSIGNED`] for a shard that does not exist.
     pub fn owner(&self, shard: ShardId) -> GroupId {
-        self.shards.get(shard.get() as usize).map_or(GroupId::NOBODY, |gid| GroupId(*gid))
+        self.shards.get(shard.get() as usize).map_or(GroupId::UNASSIGNED, |gid| GroupId(*gid))
     }
 
     /// Every shard with its owner, in order.

@@ -8,10 +8,10 @@ use bytes::Bytes;
 
 /// The storage below a machine failed. Never a response: it stops the replica (design, section 4).
 #[derive(Debug, thiserror::Error)]
-#[error("storage engine: {what}")]
+#[error("storage engine: {context}")]
 pub struct EngineError {
     /// What was being done.
-    pub what: String,
+    pub context: String,
     /// What went wrong below.
     #[source]
     pub source: Option<Box<dyn std::error::Error + Send + Sync>>,
@@ -19,13 +19,16 @@ pub struct EngineError {
 
 impl EngineError {
     /// A failure with its cause.
-    pub fn new(what: impl Into<String>, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
-        Self { what: what.into(), source: Some(source.into()) }
+    pub fn new(
+        context: impl Into<String>,
+        source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    ) -> Self {
+        Self { context: context.into(), source: Some(source.into()) }
     }
 
     /// Stored bytes that break the store's own format.
-    pub fn corrupt(what: impl Into<String>) -> Self {
-        Self { what: what.into(), source: None }
+    pub fn corrupt(context: impl Into<String>) -> Self {
+        Self { context: context.into(), source: None }
     }
 }
 
@@ -36,25 +39,25 @@ impl From<crate::wire::WireError> for EngineError {
 }
 
 /// One step of [`Reader::scan`]: a row, or the end.
-pub type Row = (Bytes, Bytes);
+pub type KvPair = (Bytes, Bytes);
 
 /// Rows in ascending key order.
-pub type Rows<'a> = Box<dyn Iterator<Item = Result<Row, EngineError>> + 'a>;
+pub type KvPairs<'a> = Box<dyn Iterator<Item = Result<KvPair, EngineError>> + 'a>;
 
 /// One consistent view of the rows. Reads through one view see one moment.
 pub trait Reader {
     /// The value stored under `key`.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Shows the value stored under `key`, if there is one, to `see`, which must read no rows itself. For whoever keeps nothing of it that
+    /// Shows the value stored under `key`, if there is one, to `visit`, which must read no rows itself. For whoever keeps nothing of it that
     /// is cheaper than [`Reader::get`]: the first handle to a value in memory is an allocation.
-    fn look(&self, key: &[u8], see: &mut dyn FnMut(&Bytes)) -> Result<(), EngineError> {
-        self.get(key)?.iter().for_each(see);
+    fn get_with(&self, key: &[u8], visit: &mut dyn FnMut(&Bytes)) -> Result<(), EngineError> {
+        self.get(key)?.iter().for_each(visit);
         Ok(())
     }
 
     /// The rows with `start <= key < end`, ascending. `end` empty means: to the end.
-    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Rows<'a>;
+    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> KvPairs<'a>;
 }
 
 /// An ordered store. `write` is atomic; what it wrote is visible to every later `snapshot`.
@@ -137,7 +140,7 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 /// a shared map that is copied on the next write.
 #[derive(Debug, Default)]
 pub struct MemEngine {
-    rows: std::sync::RwLock<Arc<BTreeMap<Bytes, Bytes>>>,
+    pairs: std::sync::RwLock<Arc<BTreeMap<Bytes, Bytes>>>,
 }
 
 /// A view of a [`MemEngine`].
@@ -147,7 +150,7 @@ pub struct MemReader(Arc<BTreeMap<Bytes, Bytes>>);
 impl MemEngine {
     /// A view of this moment.
     pub fn view(&self) -> MemReader {
-        MemReader(self.rows.read().expect("no panic holds this lock").clone())
+        MemReader(self.pairs.read().expect("no panic holds this lock").clone())
     }
 }
 
@@ -156,13 +159,13 @@ impl Reader for MemReader {
         Ok(self.0.get(key).cloned())
     }
 
-    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Rows<'a> {
+    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> KvPairs<'a> {
         if !end.is_empty() && start >= end {
             return Box::new(std::iter::empty());
         }
         let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
-        let rows = self.0.range::<[u8], _>((Bound::Included(start), upper));
-        Box::new(rows.map(|(key, value)| Ok((key.clone(), value.clone()))))
+        let pairs = self.0.range::<[u8], _>((Bound::Included(start), upper));
+        Box::new(pairs.map(|(key, value)| Ok((key.clone(), value.clone()))))
     }
 }
 
@@ -172,19 +175,19 @@ impl Engine for MemEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
-        let mut guard = self.rows.write().expect("no panic holds this lock");
-        let rows = Arc::make_mut(&mut *guard);
+        let mut guard = self.pairs.write().expect("no panic holds this lock");
+        let pairs = Arc::make_mut(&mut *guard);
         for op in batch.ops {
             match op {
                 WriteOp::Put { key, value } => {
-                    rows.insert(key, value);
+                    pairs.insert(key, value);
                 }
                 WriteOp::Delete { key } => {
-                    rows.remove(&key);
+                    pairs.remove(&key);
                 }
                 WriteOp::DeleteRange { start, end } => {
-                    let doomed = rows.range(start..end).map(|(key, _)| key.clone()).collect::<Vec<_>>();
-                    doomed.iter().for_each(|key| drop(rows.remove(key)));
+                    let keys = pairs.range(start..end).map(|(key, _)| key.clone()).collect::<Vec<_>>();
+                    keys.iter().for_each(|key| drop(pairs.remove(key)));
                 }
             }
         }

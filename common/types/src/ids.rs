@@ -89,7 +89,7 @@ impl GroupId {
     /// The controller's own group, and in a configuration "nobody yet".
     pub const CONTROLLER: GroupId = GroupId(0);
     /// In a configuration: nobody owns this shard yet (only before the first Join).
-    pub const NOBODY: GroupId = GroupId(0);
+    pub const UNASSIGNED: GroupId = GroupId(0);
 }
 
 impl ConfigNum {

@@ -20,7 +20,7 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 
-use crate::engine::{EngineError, Reader, Row};
+use crate::engine::{EngineError, KvPair, Reader};
 use crate::txn::Txn;
 use crate::wire::Wire;
 
@@ -48,23 +48,23 @@ pub trait StateMachine:
     /// A read, which does not go through the log.
     type Query: Send + 'static;
     /// The result of a query.
-    type Answer: Send + 'static;
+    type QueryResult: Send + 'static;
     /// One unit of I/O that the current state calls for. Equal actions are the same work.
     type Action: Clone + Debug + PartialEq + Send + Sync + 'static;
     /// The result of performing an action.
     type Outcome: Send + 'static;
 
     /// Builds the state machine from its stored data, which is empty for a new replica.
-    fn open(options: &Self::Options, rows: &dyn Reader) -> Result<Self, EngineError>;
+    fn open(options: &Self::Options, reader: &dyn Reader) -> Result<Self, EngineError>;
 
     /// Applies one command, changing `self` and the stored data together.
-    fn apply(&mut self, rows: &mut Txn<'_>, command: Self::Command) -> Result<Self::Response, EngineError>;
+    fn apply(&mut self, txn: &mut Txn<'_>, command: Self::Command) -> Result<Self::Response, EngineError>;
 
     /// Ends an apply batch. Writes the keys that `apply` deferred because nearly every command changes them.
-    fn finish_batch(&mut self, _rows: &mut Txn<'_>) {}
+    fn finish_batch(&mut self, _txn: &mut Txn<'_>) {}
 
     /// Answers a query from `self` and a view of the data at the same applied index.
-    fn query(&self, rows: &dyn Reader, query: Self::Query) -> Result<Self::Answer, EngineError>;
+    fn query(&self, reader: &dyn Reader, query: Self::Query) -> Result<Self::QueryResult, EngineError>;
 
     /// Returns the I/O that the current state calls for, in the order in which it should start.
     fn actions(&self) -> Vec<Self::Action>;
@@ -76,7 +76,7 @@ pub trait StateMachine:
     ///
     /// Each replica deletes them on its own, off the write path. Deleting them must change no answer and no
     /// digest. After an interrupted deletion, the next call must report what is left.
-    fn garbage(&self, _rows: &dyn Reader) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
+    fn garbage(&self, _reader: &dyn Reader) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
         Ok(Vec::new())
     }
 
@@ -108,7 +108,7 @@ pub trait Hints<Command, Query> {
 
     /// Splits a command's bulk key-value pairs off for sideloading as an SST. Returns `None` if they total
     /// less than `bytes_min` bytes. Implement it together with [`Hints::is_sideloaded`].
-    fn split_sideloaded(&self, _command: &Command, _bytes_min: usize) -> Option<Bulk<Command>> {
+    fn split_sideloaded(&self, _command: &Command, _bytes_min: usize) -> Option<Sideloaded<Command>> {
         None
     }
 
@@ -140,9 +140,9 @@ pub trait Hints<Command, Query> {
 ///
 /// The SST becomes durable on its own. After a crash its pairs may be present while the effects of the
 /// command, and of earlier commands, are lost and applied again. Readers must tolerate that.
-pub struct Bulk<C> {
-    /// The command without the pairs. Applying it accepts them with [`Txn::take_bulk`], or ignores them.
+pub struct Sideloaded<C> {
+    /// The command without the pairs. Applying it accepts them with [`Txn::accept_sideloaded`], or ignores them.
     pub command: C,
     /// The pairs in ascending key order. None of the keys may have been written or deleted before.
-    pub rows: Vec<Row>,
+    pub pairs: Vec<KvPair>,
 }

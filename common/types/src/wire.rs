@@ -6,10 +6,10 @@ use prost::Message;
 
 /// Bytes that do not decode: corruption or a newer format, never a client's fault.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot decode {what}: {detail}")]
+#[error("cannot decode {type_name}: {detail}")]
 pub struct WireError {
     /// The type that was expected.
-    pub what: &'static str,
+    pub type_name: &'static str,
     /// What the decoder said.
     pub detail: String,
 }
@@ -43,7 +43,7 @@ impl<T: Message + Default> Wire for T {
 
     fn decode_from(bytes: Bytes) -> Result<Self, WireError> {
         T::decode(bytes)
-            .map_err(|error| WireError { what: std::any::type_name::<T>(), detail: error.to_string() })
+            .map_err(|error| WireError { type_name: std::any::type_name::<T>(), detail: error.to_string() })
     }
 
     fn bytes_len(&self) -> usize {

@@ -3,19 +3,19 @@
 use std::io;
 use std::sync::Arc;
 
-use flotilla_cloud_migration::file::{Dumped, File};
-use flotilla_cloud_migration::record::Record;
+use flotilla_cloud_migration::file::{DumpFile, FileMeta};
+use flotilla_cloud_migration::job::Job;
 use flotilla_dump::{Codec, DumpWriter, FORMAT, FileHeader, Position, ShardFacts};
 use flotilla_env::RateLimiter;
 use flotilla_objstore::with_cpu_permit;
 use flotilla_raft_store::{ExportCheckpoint, File as DiskFile, OpenMode};
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::export::Exported;
+use flotilla_shardkv::export::ShardExportInfo;
 use flotilla_types::{EngineError, ShardId};
 use tokio_util::sync::CancellationToken;
 
-use super::dumper::{DumpError, blocking, borrowed};
-use super::metrics::Metrics;
+use super::dumper::{DumpError, run_blocking, to_row_ref};
+use super::metrics::MigrationMetrics;
 use super::staging::StagingArea;
 
 /// How many bytes of rows are written between two looks at the cancellation and at the rate.
@@ -23,92 +23,98 @@ const STEP_BYTES: usize = 4 << 20;
 
 /// A file being written: between two steps nothing is held but the writer and where it is.
 pub(super) struct DumpFileWriter {
-    pin: Arc<ExportCheckpoint<ShardKv>>,
+    checkpoint: Arc<ExportCheckpoint<ShardKv>>,
     shard: ShardId,
-    writer: DumpWriter<Growing>,
-    next: Vec<u8>,
-    end: Vec<u8>,
+    writer: DumpWriter<AppendWriter>,
+    next_position: Vec<u8>,
+    end_position: Vec<u8>,
 }
 
 /// What one step came to.
-enum Step {
+enum StepOutcome {
     More(Box<DumpFileWriter>, u64),
     /// Every row is written, and the file not synced yet.
-    End(Box<dyn DiskFile>, Dumped, u64),
+    Finished(Box<dyn DiskFile>, FileMeta, u64),
 }
 
 impl DumpFileWriter {
     /// Begins a file of the plan, in place of what is left of an earlier try.
-    pub fn begin(
+    pub fn create(
         staging: &StagingArea,
-        record: &Record,
-        file: &File,
-        pin: Arc<ExportCheckpoint<ShardKv>>,
+        job: &Job,
+        file: &DumpFile,
+        checkpoint: Arc<ExportCheckpoint<ShardKv>>,
     ) -> Result<Self, StepError> {
-        staging.make_folder(record.dump_id())?;
-        let path = staging.unfinished(record.dump_id(), file.index);
-        let out = Growing { file: staging.files().open(&path, OpenMode::CreatePrivate)?, at: 0 };
+        staging.create_job_dir(job.dump_id())?;
+        let path = staging.partial_path(job.dump_id(), file.index);
+        let out = AppendWriter { file: staging.files().open(&path, OpenMode::CreatePrivate)?, offset: 0 };
         let shard = ShardId(file.shard);
-        let header = header(record, file, &pin).ok_or(StepError::NotHere(shard))?;
+        let header = file_header(job, file, &checkpoint).ok_or(StepError::ShardNotServed(shard))?;
         let writer = DumpWriter::new(out, file.key.clone(), header)?;
-        Ok(Self { pin, shard, writer, next: file.begin.to_vec(), end: file.end.to_vec() })
+        Ok(Self {
+            checkpoint,
+            shard,
+            writer,
+            next_position: file.begin.to_vec(),
+            end_position: file.end.to_vec(),
+        })
     }
 
     /// Writes all of it. Answers when it is on the disk, under the name of what is unfinished.
     pub async fn run(
         mut self,
-        pace: &RateLimiter,
-        metrics: &Metrics,
+        rate_limiter: &RateLimiter,
+        metrics: &MigrationMetrics,
         stop: &CancellationToken,
-    ) -> Result<Dumped, DumpError> {
-        let gid = self.pin.replica().gid;
+    ) -> Result<FileMeta, DumpError> {
+        let gid = self.checkpoint.replica().gid;
         loop {
             if stop.is_cancelled() {
-                return Err(DumpError::Stopped);
+                return Err(DumpError::Cancelled);
             }
-            let most = pace.chunk_bytes(STEP_BYTES) as u64;
-            let step = blocking(move || with_cpu_permit(|| self.step(most))).await;
-            match step.map_err(|error| DumpError::failed(gid, &error))? {
-                Step::End(file, dumped, bytes) => {
+            let bytes_max = rate_limiter.chunk_bytes(STEP_BYTES) as u64;
+            let step = run_blocking(move || with_cpu_permit(|| self.step(bytes_max))).await;
+            match step.map_err(|error| DumpError::from_cause(gid, &error))? {
+                StepOutcome::Finished(file, dumped, bytes) => {
                     // Out of turn: another file is packed while the disk is waited for.
-                    let synced = blocking(move || file.sync()).await;
-                    synced.map_err(|error| DumpError::failed(gid, &StepError::from(error)))?;
-                    metrics.dumped(bytes);
-                    pace.acquire(bytes).await;
+                    let synced = run_blocking(move || file.sync()).await;
+                    synced.map_err(|error| DumpError::from_cause(gid, &StepError::from(error)))?;
+                    metrics.add_dumped_bytes(bytes);
+                    rate_limiter.acquire(bytes).await;
                     return Ok(dumped);
                 }
-                Step::More(writing, bytes) => {
-                    self = *writing;
-                    metrics.dumped(bytes);
-                    pace.acquire(bytes).await;
+                StepOutcome::More(writer, bytes) => {
+                    self = *writer;
+                    metrics.add_dumped_bytes(bytes);
+                    rate_limiter.acquire(bytes).await;
                 }
             }
         }
     }
 
     // Some megabytes, from where the last step ended.
-    fn step(mut self, most: u64) -> Result<Step, StepError> {
-        let before = self.writer.raw_bytes();
-        let pin = self.pin.clone();
-        let stopped = pin.read(|machine, rows| {
-            for row in machine.export(rows, self.shard, &self.next, &self.end) {
+    fn step(mut self, bytes_max: u64) -> Result<StepOutcome, StepError> {
+        let bytes_before = self.writer.raw_bytes();
+        let checkpoint = self.checkpoint.clone();
+        let resume_at = checkpoint.read(|machine, rows| {
+            for row in machine.export(rows, self.shard, &self.next_position, &self.end_position) {
                 let row = row?;
-                if self.writer.raw_bytes() - before >= most {
+                if self.writer.raw_bytes() - bytes_before >= bytes_max {
                     return Ok(Some(row.position()));
                 }
-                self.writer.push(borrowed(&row))?;
+                self.writer.push(to_row_ref(&row))?;
             }
             Ok::<_, StepError>(None)
         })?;
-        let bytes = self.writer.raw_bytes() - before;
-        let Some(next) = stopped else { return self.finish(bytes) };
-        self.next = next;
-        Ok(Step::More(Box::new(self), bytes))
+        let bytes = self.writer.raw_bytes() - bytes_before;
+        let Some(next) = resume_at else { return self.finish(bytes) };
+        self.next_position = next;
+        Ok(StepOutcome::More(Box::new(self), bytes))
     }
 
-    fn finish(self, bytes: u64) -> Result<Step, StepError> {
+    fn finish(self, bytes: u64) -> Result<StepOutcome, StepError> {
         let (out, summary) = self.writer.finish()?;
-        let dumped = Dumped {
+        let dumped = FileMeta {
             length: summary.length,
             rows: summary.sums.rows(),
             raw_bytes: summary.raw_bytes,
@@ -116,20 +122,20 @@ impl DumpFileWriter {
             blake3: bytes::Bytes::copy_from_slice(&summary.blake3.0),
             row_checksum: bytes::Bytes::copy_from_slice(&summary.sums.to_bytes()),
         };
-        Ok(Step::End(out.file, dumped, bytes))
+        Ok(StepOutcome::Finished(out.file, dumped, bytes))
     }
 }
 
 /// A file that is written from its beginning on.
-struct Growing {
+struct AppendWriter {
     file: Box<dyn DiskFile>,
-    at: u64,
+    offset: u64,
 }
 
-impl io::Write for Growing {
+impl io::Write for AppendWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write_all_at(bytes, self.at)?;
-        self.at += bytes.len() as u64;
+        self.file.write_all_at(bytes, self.offset)?;
+        self.offset += bytes.len() as u64;
         Ok(bytes.len())
     }
 
@@ -142,7 +148,7 @@ impl io::Write for Growing {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StepError {
     #[error("shard {0} is not served by this group")]
-    NotHere(ShardId),
+    ShardNotServed(ShardId),
     #[error(transparent)]
     Dump(#[from] flotilla_dump::DumpError),
     #[error(transparent)]
@@ -151,17 +157,18 @@ pub(super) enum StepError {
     Io(#[from] io::Error),
 }
 
-fn header(record: &Record, file: &File, pin: &ExportCheckpoint<ShardKv>) -> Option<FileHeader> {
-    let Exported { counter, time_ms, floor_ms, .. } = pin.machine().export_of(ShardId(file.shard))?;
-    let uncompressed = record.options.as_ref().is_some_and(|options| options.uncompressed);
+fn file_header(job: &Job, file: &DumpFile, checkpoint: &ExportCheckpoint<ShardKv>) -> Option<FileHeader> {
+    let ShardExportInfo { counter, time_ms, floor_ms, .. } =
+        checkpoint.machine().export_info(ShardId(file.shard))?;
+    let uncompressed = job.options.as_ref().is_some_and(|options| options.uncompressed);
     Some(FileHeader {
         format: FORMAT,
-        cluster: record.cluster.clone(),
-        migration: record.dump_id(),
+        cluster: job.cluster.clone(),
+        migration: job.dump_id(),
         gid: file.gid,
         shard: file.shard,
-        shards: record.shards,
-        config: record.freeze.unwrap_or_default().config,
+        shards: job.shards,
+        config: job.freeze.unwrap_or_default().config,
         start: Position(file.begin.to_vec()),
         end: (!file.end.is_empty()).then(|| Position(file.end.to_vec())),
         codec: if uncompressed { Codec::None } else { Codec::Zstd },

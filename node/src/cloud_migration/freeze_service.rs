@@ -8,7 +8,7 @@ use flotilla_proto::kv_v1::{Code, Reply, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::freeze::Freeze;
-use flotilla_shardkv::api::{Answer, Query};
+use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::GroupId;
 use tonic::{Request, Response, Status};
 
@@ -25,51 +25,54 @@ pub struct FreezeHandler {
 impl FreezeService for FreezeHandler {
     async fn step(&self, request: Request<FreezeRequest>) -> Result<Response<FreezeResponse>, Status> {
         let FreezeRequest { gid, step } = request.into_inner();
-        let Some(group) = self.replicas.shards(GroupId(gid)) else {
+        let Some(group) = self.replicas.shard_group(GroupId(gid)) else {
             let message = "this node hosts no replica of the group: ask another";
-            return Ok(Response::new(refused(Reply::refused(Code::WrongLeader, message))));
+            return Ok(Response::new(refusal_response(Reply::refused(Code::WrongLeader, message))));
         };
         let Some(step) = step else {
-            return Ok(Response::new(refused(Reply::refused(Code::Invalid, "a request without a step"))));
+            return Ok(Response::new(refusal_response(Reply::refused(
+                Code::Invalid,
+                "a request without a step",
+            ))));
         };
-        Ok(Response::new(self.take(&group, step).await.unwrap_or_else(refused)))
+        Ok(Response::new(self.apply_step(&group, step).await.unwrap_or_else(refusal_response)))
     }
 }
 
 impl FreezeHandler {
-    async fn take(&self, group: &Group<ShardKv>, step: Step) -> Result<FreezeResponse, Reply> {
+    async fn apply_step(&self, group: &Group<ShardKv>, step: Step) -> Result<FreezeResponse, Reply> {
         let (freeze, kind) = match step {
             Step::Freeze(freeze) => {
-                let now_ms = group.stamp().await;
+                let now_ms = group.command_timestamp().await;
                 (freeze.freeze, Some(command::Kind::Freeze(Freeze { now_ms, ..freeze })))
             }
             Step::Thaw(thaw) => (thaw.freeze, Some(command::Kind::Thaw(thaw))),
             Step::Renew(renew) => (renew.freeze, Some(command::Kind::RenewFreeze(renew))),
-            Step::Prove(freeze) => (freeze, None),
+            Step::Verify(freeze) => (freeze, None),
         };
         if let Some(kind) = kind {
-            let freezes = matches!(kind, command::Kind::Freeze(_));
+            let is_freeze = matches!(kind, command::Kind::Freeze(_));
             commit(group, kind).await?;
-            if freezes {
-                self.faults.seen(probe::GROUP_FROZEN);
+            if is_freeze {
+                self.faults.hit(probe::GROUP_FROZEN);
             }
         }
-        prove(group, freeze).await
+        read_proof(group, freeze).await
     }
 }
 
 // What is true now, and at which index: what this replica has applied when it is asked is at least as new.
-async fn prove(group: &Group<ShardKv>, freeze: u64) -> Result<FreezeResponse, Reply> {
+async fn read_proof(group: &Group<ShardKv>, freeze: u64) -> Result<FreezeResponse, Reply> {
     let refusal = |error| read_refusal(group.id().gid, error);
     group.read(Query::Freeze(freeze)).await.map_err(refusal)?;
-    let (index, answer) = group.read_local_at(Query::Freeze(freeze)).map_err(refusal)?;
-    let Answer::Freeze(proof) = answer else {
+    let (index, response) = group.read_local_at(Query::Freeze(freeze)).map_err(refusal)?;
+    let QueryResult::Freeze(proof) = response else {
         return Err(Reply::refused(Code::NotReady, "the replica does not say: ask again"));
     };
     let term = group.watch().borrow().term;
     Ok(FreezeResponse { code: Code::Ok.into(), proof, index, term, ..FreezeResponse::default() })
 }
 
-fn refused(reply: Reply) -> FreezeResponse {
+fn refusal_response(reply: Reply) -> FreezeResponse {
     FreezeResponse { code: reply.code, hint: reply.hint, message: reply.message, ..FreezeResponse::default() }
 }

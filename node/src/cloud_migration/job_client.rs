@@ -6,16 +6,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_cloud_migration::{Command, File, Part, Record, State};
+use flotilla_cloud_migration::{Command, DumpFile, Job, JobState, UploadedPart};
 use flotilla_env::Environment;
-use flotilla_env::leader::{Miss, find_leader};
+use flotilla_env::leader::{FailedAttempt, find_leader};
 use flotilla_env::net::{ConnectionClass, GrpcService};
-use flotilla_proto::identity::stamp;
+use flotilla_proto::identity::with_identity;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{
-    CancelRequest, ChangeResponse, FilesRequest, FilesResponse, GetRequest, GetResponse, ListRequest,
-    ListResponse, PartsRequest, PartsResponse, ProposeRequest, Redirect, StartRequest, Verdict, WorkRequest,
-    WorkResponse,
+    CancelRequest, ChangeCode, ChangeResponse, FilesRequest, FilesResponse, GetRequest, GetResponse,
+    GetWorkerStatusRequest, GetWorkerStatusResponse, ListRequest, ListResponse, PartsRequest, PartsResponse,
+    ProposeRequest, Redirect, StartRequest,
 };
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{ClusterId, NodeId, Wire};
@@ -43,7 +43,7 @@ pub enum JobRpcError {
     #[error("refused ({verdict:?}): {message}")]
     Refused {
         /// For programs.
-        verdict: Verdict,
+        verdict: ChangeCode,
         /// For people.
         message: String,
     },
@@ -54,9 +54,9 @@ pub enum JobRpcError {
 
 impl JobRpcError {
     /// Whether the speaker's time is over: the migration ended, or somebody else does its work now.
-    pub fn is_over(&self) -> bool {
-        let over = [Verdict::Terminal, Verdict::Fenced, Verdict::NotFound];
-        matches!(self, Self::Refused { verdict, .. } if over.contains(verdict))
+    pub fn is_terminal_or_fenced(&self) -> bool {
+        let final_verdicts = [ChangeCode::Terminal, ChangeCode::Fenced, ChangeCode::NotFound];
+        matches!(self, Self::Refused { verdict, .. } if final_verdicts.contains(verdict))
     }
 }
 
@@ -84,28 +84,30 @@ impl JobClient {
     /// One command. Repeating it does no harm: every command is a compare-and-set.
     pub async fn propose(&self, command: Command) -> Result<ChangeResponse, JobRpcError> {
         let bytes = command.to_bytes();
-        let answer: ChangeResponse = self
-            .ask(|mut grpc, cluster| {
+        let response: ChangeResponse = self
+            .call_leader(|mut grpc, cluster| {
                 let request = ProposeRequest { command: bytes.clone() };
-                async move { grpc.propose(stamp(request, Some(cluster))).await }
+                async move { grpc.propose(with_identity(request, Some(cluster))).await }
             })
             .await?;
-        match answer.verdict() {
-            Verdict::Accepted => Ok(answer),
-            Verdict::Unspecified => {
+        match response.code() {
+            ChangeCode::Accepted => Ok(response),
+            ChangeCode::Unspecified => {
                 Err(JobRpcError::Unreachable("its reply has an unknown verdict".to_owned()))
             }
-            verdict => Err(JobRpcError::Refused { verdict, message: answer.message }),
+            verdict => Err(JobRpcError::Refused { verdict, message: response.message }),
         }
     }
 
     /// All files of a migration, in order.
-    pub async fn files(&self, id: u64) -> Result<Vec<File>, JobRpcError> {
-        let mut files: Vec<File> = Vec::new();
+    pub async fn files(&self, id: u64) -> Result<Vec<DumpFile>, JobRpcError> {
+        let mut files: Vec<DumpFile> = Vec::new();
         loop {
             let request = FilesRequest { id, from: files.len() as u32, limit: 0, stale: false };
             let page: FilesResponse = self
-                .ask(|mut grpc, cluster| async move { grpc.files(stamp(request, Some(cluster))).await })
+                .call_leader(|mut grpc, cluster| async move {
+                    grpc.files(with_identity(request, Some(cluster))).await
+                })
                 .await?;
             if page.files.is_empty() {
                 return Ok(files);
@@ -115,94 +117,106 @@ impl JobClient {
     }
 
     /// The parts that are recorded of one file.
-    pub async fn parts(&self, id: u64, file: u32) -> Result<Vec<Part>, JobRpcError> {
+    pub async fn parts(&self, id: u64, file: u32) -> Result<Vec<UploadedPart>, JobRpcError> {
         let request = PartsRequest { id, file };
-        let answer: PartsResponse = self
-            .ask(|mut grpc, cluster| async move { grpc.parts(stamp(request, Some(cluster))).await })
+        let response: PartsResponse = self
+            .call_leader(|mut grpc, cluster| async move {
+                grpc.parts(with_identity(request, Some(cluster))).await
+            })
             .await?;
-        Ok(answer.parts)
+        Ok(response.parts)
     }
 
     /// A new migration, as a client would ask for it.
     pub async fn start(&self, request: StartRequest) -> Result<ChangeResponse, JobRpcError> {
-        self.ask(|mut grpc, cluster| {
+        self.call_leader(|mut grpc, cluster| {
             let request = request.clone();
-            async move { grpc.start(stamp(request, Some(cluster))).await }
+            async move { grpc.start(with_identity(request, Some(cluster))).await }
         })
         .await
     }
 
     /// Calls off one migration, or all with id 0.
     pub async fn cancel(&self, id: u64) -> Result<ChangeResponse, JobRpcError> {
-        self.ask(
-            |mut grpc, cluster| async move { grpc.cancel(stamp(CancelRequest { id }, Some(cluster))).await },
-        )
+        self.call_leader(|mut grpc, cluster| async move {
+            grpc.cancel(with_identity(CancelRequest { id }, Some(cluster))).await
+        })
         .await
     }
 
     /// The newest migration.
-    pub async fn newest(&self) -> Result<Option<Record>, JobRpcError> {
+    pub async fn latest_job(&self) -> Result<Option<Job>, JobRpcError> {
         let request = GetRequest { id: 0, stale: false };
-        let answer: GetResponse = self
-            .ask(|mut grpc, cluster| async move { grpc.get(stamp(request, Some(cluster))).await })
+        let response: GetResponse = self
+            .call_leader(
+                |mut grpc, cluster| async move { grpc.get(with_identity(request, Some(cluster))).await },
+            )
             .await?;
-        Ok(answer.record)
+        Ok(response.job)
     }
 
-    /// Lists the jobs as the first controller replica that answers knows them. Skips the address `own`.
-    pub async fn list_stale(&self, request: ListRequest, own: &str) -> Option<ListResponse> {
-        for address in self.controller.addresses().into_iter().filter(|address| address != own) {
-            let call =
-                |mut grpc: Grpc, cluster| async move { grpc.list(stamp(request, Some(cluster))).await };
-            if let Ok(answer @ ListResponse { elsewhere: None, .. }) = self.at(&address, call).await {
-                return Some(answer);
+    /// Lists the jobs as the first controller replica that answers knows them. Skips the address `own_address`.
+    pub async fn list_stale(&self, request: ListRequest, own_address: &str) -> Option<ListResponse> {
+        for address in self.controller.addresses().into_iter().filter(|address| address != own_address) {
+            let call = |mut grpc: Grpc, cluster| async move {
+                grpc.list(with_identity(request, Some(cluster))).await
+            };
+            if let Ok(response @ ListResponse { leader: None, .. }) = self.call_node(&address, call).await {
+                return Some(response);
             }
         }
         None
     }
 
     /// Returns the status of the worker on `node`, or `None` if the node does not answer.
-    pub async fn worker_status(&self, node: u64, request: WorkRequest) -> Option<WorkResponse> {
-        let address = self.topology.now().address(NodeId(node))?.to_owned();
-        let call = |mut grpc: Grpc, cluster| async move { grpc.work(stamp(request, Some(cluster))).await };
-        self.at(&address, call).await.ok()
+    pub async fn worker_status(
+        &self,
+        node: u64,
+        request: GetWorkerStatusRequest,
+    ) -> Option<GetWorkerStatusResponse> {
+        let address = self.topology.current().address(NodeId(node))?.to_owned();
+        let call = |mut grpc: Grpc, cluster| async move {
+            grpc.get_worker_status(with_identity(request, Some(cluster))).await
+        };
+        self.call_node(&address, call).await.ok()
     }
 
     /// Returns the status of every worker in the cluster that answers in time.
-    pub async fn all_workers(&self) -> Vec<WorkResponse> {
-        self.ask_workers(self.all_nodes(), WorkRequest::default(), STATUS_TIMEOUT).await
+    pub async fn all_worker_statuses(&self) -> Vec<GetWorkerStatusResponse> {
+        self.query_workers(self.all_nodes(), GetWorkerStatusRequest::default(), STATUS_TIMEOUT).await
     }
 
     /// Returns the status of the workers assigned to a job. It is empty unless the job dumps or uploads.
-    pub async fn assigned_workers(&self, record: &Record) -> Vec<WorkResponse> {
-        if !matches!(record.state(), State::Dump | State::Upload) {
+    pub async fn assigned_worker_statuses(&self, job: &Job) -> Vec<GetWorkerStatusResponse> {
+        if !matches!(job.state(), JobState::Dump | JobState::Upload) {
             return Vec::new();
         }
-        let nodes = record.groups.iter().map(|group| group.node).filter(|node| *node > 0).collect();
-        self.ask_workers(nodes, WorkRequest::default(), STATUS_TIMEOUT).await
+        let nodes = job.groups.iter().map(|group| group.node).filter(|node| *node > 0).collect();
+        self.query_workers(nodes, GetWorkerStatusRequest::default(), STATUS_TIMEOUT).await
     }
 
     /// Asks every node to flush its memtables. A node that misses this flushes when it takes its checkpoint.
     pub async fn flush_all(&self) {
-        self.ask_workers(self.all_nodes(), WorkRequest { id: 0, flush: true }, FLUSH_TIMEOUT).await;
+        self.query_workers(self.all_nodes(), GetWorkerStatusRequest { id: 0, flush: true }, FLUSH_TIMEOUT)
+            .await;
     }
 
     fn all_nodes(&self) -> BTreeSet<u64> {
-        self.topology.now().directory.nodes.iter().map(|node| node.node).collect()
+        self.topology.current().registry.nodes.iter().map(|node| node.node).collect()
     }
 
-    async fn ask_workers(
+    async fn query_workers(
         &self,
         nodes: BTreeSet<u64>,
-        request: WorkRequest,
+        request: GetWorkerStatusRequest,
         limit: Duration,
-    ) -> Vec<WorkResponse> {
-        let ask = |node| async move { timeout(limit, self.worker_status(node, request)).await.ok()? };
-        join_all(nodes.into_iter().map(ask)).await.into_iter().flatten().collect()
+    ) -> Vec<GetWorkerStatusResponse> {
+        let query = |node| async move { timeout(limit, self.worker_status(node, request)).await.ok()? };
+        join_all(nodes.into_iter().map(query)).await.into_iter().flatten().collect()
     }
 
     /// Calls the leader of the controller.
-    async fn ask<T, F, Fut>(&self, call: F) -> Result<T, JobRpcError>
+    async fn call_leader<T, F, Fut>(&self, call: F) -> Result<T, JobRpcError>
     where
         T: Redirect,
         F: Fn(Grpc, ClusterId) -> Fut,
@@ -214,18 +228,18 @@ impl JobClient {
         }
         let call = &call;
         let attempt = |address: String| async move {
-            let answer = self.at(&address, call).await;
-            let answer = answer.map_err(|status| Miss::new(status.message().to_owned()))?;
-            let Some(leader) = answer.redirect() else { return Ok(answer) };
-            Err(Miss::redirect("it has no leader at the moment".to_owned(), &leader.address))
+            let response = self.call_node(&address, call).await;
+            let response = response.map_err(|status| FailedAttempt::new(status.message().to_owned()))?;
+            let Some(leader) = response.redirect() else { return Ok(response) };
+            Err(FailedAttempt::redirect("it has no leader at the moment".to_owned(), &leader.address))
         };
-        find_leader(candidates, attempt).await.map(|(_, answer)| answer).map_err(|mut errors| {
+        find_leader(candidates, attempt).await.map(|(_, response)| response).map_err(|mut errors| {
             JobRpcError::Unreachable(errors.pop().unwrap_or_else(|| "no controller is known".to_owned()))
         })
     }
 
     /// Asks one node.
-    async fn at<T, F, Fut>(&self, address: &str, call: F) -> Result<T, Status>
+    async fn call_node<T, F, Fut>(&self, address: &str, call: F) -> Result<T, Status>
     where
         F: FnOnce(Grpc, ClusterId) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
@@ -236,7 +250,7 @@ impl JobClient {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         match timeout(ATTEMPT_TIMEOUT, call(grpc, self.cluster)).await {
-            Ok(answer) => answer.map(Response::into_inner),
+            Ok(response) => response.map(Response::into_inner),
             Err(_) => Err(Status::deadline_exceeded("no answer within 5 s")),
         }
     }

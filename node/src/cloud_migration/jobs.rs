@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_cloud_migration::{Record, Restoring, State, work};
+use flotilla_cloud_migration::{Job, JobState, RestoreRecord, tasks};
 use flotilla_proto::migration_v1::{ListRequest, ListResponse};
 use flotilla_raft_store::Group;
 use flotilla_shardctrler::ShardCtrler;
@@ -18,14 +18,14 @@ use super::job_client::JobClient;
 use crate::replica::Replicas;
 
 /// The least time between two questions.
-const ASK_INTERVAL: Duration = Duration::from_millis(200);
+const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The same until every group is pinned: writers wait for whoever hears late, and who hears too late can pin no more.
-const HASTY_INTERVAL: Duration = Duration::from_millis(20);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a controller waits for news before it answers: so a node without a replica hears of a cancellation at once, and
 /// asks seldom while nothing happens.
-const ASK_WAIT: Duration = Duration::from_secs(2);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a local replica may be silent before the node looks whether it still hosts one.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const LOCAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// All migrations at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -33,42 +33,42 @@ pub struct JobsSnapshot {
     /// Of two moments the greater one is later; 0: nothing was heard yet.
     pub revision: u64,
     /// Whether anything was ever heard.
-    pub heard: bool,
+    pub is_loaded: bool,
     /// The greatest id that any migration had by then.
-    pub last: u64,
+    pub last_id: u64,
     /// By id.
-    pub records: Arc<BTreeMap<u64, Record>>,
+    pub jobs: Arc<BTreeMap<u64, Job>>,
     /// The latest restore into this cluster.
-    pub restoring: Option<Arc<Restoring>>,
+    pub latest_restore: Option<Arc<RestoreRecord>>,
 }
 
 /// What is known; cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Jobs(Arc<watch::Sender<JobsSnapshot>>);
+pub struct JobCache(Arc<watch::Sender<JobsSnapshot>>);
 
 impl JobsSnapshot {
     /// Whether nobody will ask for anything of this migration again. A node that starts knows what it knew long ago: that
     /// a migration is not among the records means nothing unless its id had been given out by then.
-    pub fn is_over(&self, id: u64) -> bool {
+    pub fn can_discard(&self, id: u64) -> bool {
         // A retry may go on with the files of an earlier one.
-        let wanted = self.records.values().any(|record| record.dump_id() == id && !work::may_discard(record));
-        id <= self.last && !wanted
+        let is_needed = self.jobs.values().any(|job| job.dump_id() == id && !tasks::can_discard(job));
+        id <= self.last_id && !is_needed
     }
 
     /// How soon to ask again.
-    fn interval(&self) -> Duration {
-        let begins = |record: &Record| match record.state() {
-            State::Init | State::Setup => true,
-            State::Dump => record.groups.iter().any(|group| !group.is_pinned()),
+    fn poll_interval(&self) -> Duration {
+        let is_starting = |job: &Job| match job.state() {
+            JobState::Init | JobState::Setup => true,
+            JobState::Dump => job.groups.iter().any(|group| !group.is_pinned()),
             _ => false,
         };
-        if self.records.values().any(begins) { HASTY_INTERVAL } else { ASK_INTERVAL }
+        if self.jobs.values().any(is_starting) { FAST_POLL_INTERVAL } else { REMOTE_POLL_INTERVAL }
     }
 }
 
-impl Jobs {
+impl JobCache {
     /// What is known now.
-    pub fn now(&self) -> JobsSnapshot {
+    pub fn current(&self) -> JobsSnapshot {
         self.0.borrow().clone()
     }
 
@@ -77,56 +77,57 @@ impl Jobs {
         self.0.subscribe()
     }
 
-    fn learn(&self, revision: u64, what: impl FnOnce() -> JobsSnapshot) {
-        self.0.send_if_modified(|known| {
-            let news = revision > known.revision || !known.heard;
-            if news {
-                *known = JobsSnapshot { revision, heard: true, ..what() };
+    fn update(&self, revision: u64, build: impl FnOnce() -> JobsSnapshot) {
+        self.0.send_if_modified(|cached| {
+            let is_newer = revision > cached.revision || !cached.is_loaded;
+            if is_newer {
+                *cached = JobsSnapshot { revision, is_loaded: true, ..build() };
             }
-            news
+            is_newer
         });
     }
 }
 
 /// Runs until the node stops.
-pub async fn watch_jobs(jobs: Jobs, replicas: Replicas, job_client: JobClient, own_address: String) {
-    let wait_ms = u64::try_from(ASK_WAIT.as_millis()).unwrap_or(u64::MAX);
+pub async fn watch_jobs(jobs: JobCache, replicas: Replicas, job_client: JobClient, own_address: String) {
+    let wait_ms = u64::try_from(LONG_POLL_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
     loop {
         match replicas.controller() {
-            Some(group) if group.leader().is_some() => follow_local(&group, &jobs).await,
+            Some(group) if group.leader().is_some() => watch_local_replica(&group, &jobs).await,
             _ => {
-                let (asked, mut interval) = (Instant::now(), ASK_INTERVAL);
-                let request = ListRequest { stale: true, after: jobs.now().revision, wait_ms };
-                if let Some(answer) = job_client.list_stale(request, &own_address).await {
-                    jobs.learn(answer.revision, || known(answer));
-                    interval = jobs.now().interval();
+                let (polled_at, mut interval) = (Instant::now(), REMOTE_POLL_INTERVAL);
+                let request = ListRequest { stale: true, after_revision: jobs.current().revision, wait_ms };
+                if let Some(response) = job_client.list_stale(request, &own_address).await {
+                    jobs.update(response.revision, || snapshot_from_response(response));
+                    interval = jobs.current().poll_interval();
                 }
-                sleep_until(asked + interval).await;
+                sleep_until(polled_at + interval).await;
             }
         }
     }
 }
 
-fn known(answer: ListResponse) -> JobsSnapshot {
-    let ListResponse { records, last, restoring, .. } = answer;
-    let records = Arc::new(records.into_iter().map(|record| (record.id, record)).collect());
-    JobsSnapshot { last, records, restoring: restoring.map(Arc::new), ..JobsSnapshot::default() }
+fn snapshot_from_response(response: ListResponse) -> JobsSnapshot {
+    let ListResponse { jobs, last_id, restore, .. } = response;
+    let by_id = Arc::new(jobs.into_iter().map(|job| (job.id, job)).collect());
+    JobsSnapshot { last_id, jobs: by_id, latest_restore: restore.map(Arc::new), ..JobsSnapshot::default() }
 }
 
-async fn follow_local(group: &Group<ShardCtrler>, jobs: &Jobs) {
+async fn watch_local_replica(group: &Group<ShardCtrler>, jobs: &JobCache) {
     let mut progress = group.watch();
     loop {
         progress.mark_unchanged();
         let machine = group.machine();
-        if machine.is_born() {
-            jobs.learn(machine.migrations_revision(), || JobsSnapshot {
-                last: machine.migration_last(),
-                records: machine.migrations().clone(),
-                restoring: machine.restoring().cloned(),
+        if machine.is_bootstrapped() {
+            jobs.update(machine.migrations_revision(), || JobsSnapshot {
+                last_id: machine.last_migration_id(),
+                jobs: machine.migrations().clone(),
+                latest_restore: machine.latest_restore().cloned(),
                 ..JobsSnapshot::default()
             });
         }
-        let changed = timeout_at(group.store().moment_in(LOOK_INTERVAL), progress.changed()).await;
+        let changed =
+            timeout_at(group.store().aligned_deadline(LOCAL_POLL_INTERVAL), progress.changed()).await;
         if matches!(changed, Ok(Err(_))) || group.leader().is_none() {
             return;
         }
@@ -135,36 +136,35 @@ async fn follow_local(group: &Group<ShardCtrler>, jobs: &Jobs) {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_cloud_migration::Group;
+    use flotilla_cloud_migration::JobGroup;
 
     use super::*;
 
     #[test]
-    fn what_is_not_known_yet_is_not_over() {
-        let mut over = Record { id: 2, ..Record::default() };
-        over.set_state(State::Cancelled);
-        let alive = Record { id: 3, ..Record::default() };
-        let jobs = Jobs::default();
-        let records = Arc::new(BTreeMap::from([(2, over), (3, alive)]));
-        jobs.learn(9, || JobsSnapshot { last: 3, records, ..JobsSnapshot::default() });
-        let known = jobs.now();
-        assert_eq!([1, 2, 3, 4].map(|id| known.is_over(id)), [true, true, false, false]);
-        jobs.learn(8, JobsSnapshot::default);
-        assert_eq!(jobs.now(), known, "older news changes nothing");
+    fn unknown_future_job_is_not_discarded() {
+        let mut cancelled = Job { id: 2, ..Job::default() };
+        cancelled.set_state(JobState::Cancelled);
+        let active = Job { id: 3, ..Job::default() };
+        let jobs = JobCache::default();
+        let by_id = Arc::new(BTreeMap::from([(2, cancelled), (3, active)]));
+        jobs.update(9, || JobsSnapshot { last_id: 3, jobs: by_id, ..JobsSnapshot::default() });
+        let cached = jobs.current();
+        assert_eq!([1, 2, 3, 4].map(|id| cached.can_discard(id)), [true, true, false, false]);
+        jobs.update(8, JobsSnapshot::default);
+        assert_eq!(jobs.current(), cached, "older news changes nothing");
     }
 
     #[test]
-    fn news_are_asked_for_at_once_until_all_is_pinned() {
+    fn polls_fast_until_every_group_is_checkpointed() {
         let interval = |state, pinned| {
-            let mut record =
-                Record { groups: vec![Group { pinned, ..Group::default() }], ..Record::default() };
-            record.set_state(state);
-            JobsSnapshot { records: Arc::new(BTreeMap::from([(1, record)])), ..JobsSnapshot::default() }
-                .interval()
+            let mut job = Job { groups: vec![JobGroup { pinned, ..JobGroup::default() }], ..Job::default() };
+            job.set_state(state);
+            JobsSnapshot { jobs: Arc::new(BTreeMap::from([(1, job)])), ..JobsSnapshot::default() }
+                .poll_interval()
         };
-        assert_eq!(interval(State::Setup, false), HASTY_INTERVAL);
-        assert_eq!(interval(State::Dump, false), HASTY_INTERVAL);
-        assert_eq!(interval(State::Dump, true), ASK_INTERVAL);
-        assert_eq!(interval(State::Cancelled, false), ASK_INTERVAL);
+        assert_eq!(interval(JobState::Setup, false), FAST_POLL_INTERVAL);
+        assert_eq!(interval(JobState::Dump, false), FAST_POLL_INTERVAL);
+        assert_eq!(interval(JobState::Dump, true), REMOTE_POLL_INTERVAL);
+        assert_eq!(interval(JobState::Cancelled, false), REMOTE_POLL_INTERVAL);
     }
 }

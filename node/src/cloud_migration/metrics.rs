@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use flotilla_cloud_migration::{Record, State};
-use flotilla_proto::migration_v1::WorkResponse;
+use flotilla_cloud_migration::{Job, JobState};
+use flotilla_proto::migration_v1::GetWorkerStatusResponse;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -12,7 +12,7 @@ use super::jobs::JobsSnapshot;
 
 /// Counters of this node; cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Metrics(Arc<Inner>);
+pub struct MigrationMetrics(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -24,13 +24,13 @@ struct Inner {
     aborted: AtomicU64,
     errors: AtomicU64,
     last_duration_ms: AtomicU64,
-    problem: Mutex<String>,
+    last_error: Mutex<String>,
     /// Dumped and sent bytes a while ago, and the speeds since.
-    pace: Mutex<Option<Pace>>,
+    throughput: Mutex<Option<ThroughputSample>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Pace {
+struct ThroughputSample {
     at: Instant,
     dumped: u64,
     sent: u64,
@@ -39,58 +39,58 @@ struct Pace {
 }
 
 /// How long speeds are averaged over, at least.
-const PACE_SECONDS: f64 = 1.0;
+const THROUGHPUT_WINDOW_SECONDS: f64 = 1.0;
 
-impl Metrics {
+impl MigrationMetrics {
     /// So many bytes of rows were dumped.
-    pub fn dumped(&self, bytes: u64) {
+    pub fn add_dumped_bytes(&self, bytes: u64) {
         self.0.bytes_dumped.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// So many bytes went out.
-    pub fn sent(&self, bytes: u64) {
+    pub fn add_sent_bytes(&self, bytes: u64) {
         self.0.bytes_sent.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// So many requests with data are under way.
-    pub fn in_flight(&self, requests: usize) {
+    pub fn set_in_flight(&self, requests: usize) {
         self.0.in_flight.store(requests as u64, Ordering::Relaxed);
     }
 
     /// A request is tried again.
-    pub fn retried(&self) {
+    pub fn inc_retries(&self) {
         self.0.retries.fetch_add(1, Ordering::Relaxed);
     }
 
     /// An upload that was begun earlier goes on.
-    pub fn resumed(&self) {
+    pub fn inc_resumes(&self) {
         self.0.resumes.fetch_add(1, Ordering::Relaxed);
     }
 
     /// So many uploads were aborted at the store.
-    pub fn aborted(&self, uploads: u64) {
+    pub fn add_aborted_uploads(&self, uploads: u64) {
         self.0.aborted.fetch_add(uploads, Ordering::Relaxed);
     }
 
     /// What this node's work failed on last; empty: nothing.
-    pub fn problem(&self, problem: &str) {
-        problem.clone_into(&mut self.0.problem.lock());
+    pub fn set_last_error(&self, problem: &str) {
+        problem.clone_into(&mut self.0.last_error.lock());
     }
 
     /// A migration that this node owned is over.
-    pub fn over(&self, record: &Record) {
-        if record.state() == State::Error {
+    pub fn record_finished_job(&self, job: &Job) {
+        if job.state() == JobState::Error {
             self.0.errors.fetch_add(1, Ordering::Relaxed);
         }
-        let took = record.updated_ms.saturating_sub(record.created_ms);
-        self.0.last_duration_ms.store(took, Ordering::Relaxed);
+        let duration_ms = job.updated_ms.saturating_sub(job.created_ms);
+        self.0.last_duration_ms.store(duration_ms, Ordering::Relaxed);
     }
 
     /// For status: what a node says of its own work.
-    pub fn work(&self, node: u64) -> WorkResponse {
+    pub fn worker_status(&self, node: u64) -> GetWorkerStatusResponse {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let (dump_speed, send_speed) = self.speeds();
-        WorkResponse {
+        GetWorkerStatusResponse {
             node,
             bytes_dumped: load(&self.0.bytes_dumped),
             bytes_sent: load(&self.0.bytes_sent),
@@ -98,8 +98,8 @@ impl Metrics {
             upload_bytes_per_second: send_speed,
             parts_in_flight: u32::try_from(load(&self.0.in_flight)).unwrap_or(u32::MAX),
             part_retries: load(&self.0.retries),
-            problem: self.0.problem.lock().clone(),
-            ..WorkResponse::default()
+            last_error: self.0.last_error.lock().clone(),
+            ..GetWorkerStatusResponse::default()
         }
     }
 
@@ -107,47 +107,47 @@ impl Metrics {
     fn speeds(&self) -> (u64, u64) {
         let dumped = self.0.bytes_dumped.load(Ordering::Relaxed);
         let sent = self.0.bytes_sent.load(Ordering::Relaxed);
-        let fresh = Pace { at: Instant::now(), dumped, sent, dump_speed: 0, send_speed: 0 };
-        let mut pace = self.0.pace.lock();
-        let before = *pace.get_or_insert(fresh);
+        let fresh = ThroughputSample { at: Instant::now(), dumped, sent, dump_speed: 0, send_speed: 0 };
+        let mut sample = self.0.throughput.lock();
+        let before = *sample.get_or_insert(fresh);
         let seconds = before.at.elapsed().as_secs_f64();
-        if seconds >= PACE_SECONDS {
-            let speed = |now: u64, then: u64| ((now - then) as f64 / seconds) as u64;
+        if seconds >= THROUGHPUT_WINDOW_SECONDS {
+            let speed = |now: u64, earlier: u64| ((now - earlier) as f64 / seconds) as u64;
             let (dump_speed, send_speed) = (speed(dumped, before.dumped), speed(sent, before.sent));
-            *pace = Some(Pace { dump_speed, send_speed, ..fresh });
+            *sample = Some(ThroughputSample { dump_speed, send_speed, ..fresh });
         }
-        pace.map_or((0, 0), |pace| (pace.dump_speed, pace.send_speed))
+        sample.map_or((0, 0), |sample| (sample.dump_speed, sample.send_speed))
     }
 
     /// Every metric: name, kind, help, and its samples as labels and value.
     pub fn samples(
         &self,
-        known: &JobsSnapshot,
+        cached: &JobsSnapshot,
         now_ms: u64,
     ) -> Vec<(&'static str, &'static str, &'static str, Vec<(String, u64)>)> {
-        let newest = known.records.values().next_back();
-        let one = |value: u64| vec![(String::new(), value)];
-        let load = |counter: &AtomicU64| one(counter.load(Ordering::Relaxed));
-        let in_state = |state: State| {
-            let here = newest.is_some_and(|record| record.state() == state);
-            (format!("{{state=\"{state}\"}}"), u64::from(here))
+        let latest = cached.jobs.values().next_back();
+        let unlabeled = |value: u64| vec![(String::new(), value)];
+        let load = |counter: &AtomicU64| unlabeled(counter.load(Ordering::Relaxed));
+        let in_state = |state: JobState| {
+            let is_current = latest.is_some_and(|job| job.state() == state);
+            (format!("{{state=\"{state}\"}}"), u64::from(is_current))
         };
         let (dump_speed, send_speed) = self.speeds();
-        let read_only = newest.map_or(0, |record| read_only_ms(record, now_ms));
-        let progress = one(newest.map_or(0, |record| record.progress.into()));
+        let read_only = latest.map_or(0, |job| read_only_ms(job, now_ms));
+        let progress = unlabeled(latest.map_or(0, |job| job.progress.into()));
         vec![
             ("migration_progress", "gauge", "The newest migration, 0 to 100.", progress),
             (
                 "migration_state",
                 "gauge",
                 "1 for the state of the newest migration.",
-                State::ALL.map(in_state).to_vec(),
+                JobState::ALL.map(in_state).to_vec(),
             ),
             (
                 "migration_cleanup_pending",
                 "gauge",
                 "Things that migrations have still to tidy up.",
-                one(pending(known)),
+                unlabeled(pending_cleanups(cached)),
             ),
             (
                 "migration_errors",
@@ -159,7 +159,7 @@ impl Metrics {
                 "migration_read_only_milliseconds",
                 "gauge",
                 "How long the newest migration has kept writes away.",
-                one(read_only),
+                unlabeled(read_only),
             ),
             (
                 "backup_duration_milliseconds",
@@ -168,14 +168,14 @@ impl Metrics {
                 load(&self.0.last_duration_ms),
             ),
             ("dump_bytes", "counter", "Bytes of rows that this node dumped.", load(&self.0.bytes_dumped)),
-            ("dump_speed_bytes_per_second", "gauge", "How fast this node dumps.", one(dump_speed)),
+            ("dump_speed_bytes_per_second", "gauge", "How fast this node dumps.", unlabeled(dump_speed)),
             (
                 "upload_bytes",
                 "counter",
                 "Bytes that this node sent to object stores.",
                 load(&self.0.bytes_sent),
             ),
-            ("upload_speed_bytes_per_second", "gauge", "How fast this node sends.", one(send_speed)),
+            ("upload_speed_bytes_per_second", "gauge", "How fast this node sends.", unlabeled(send_speed)),
             ("upload_parts_in_flight", "gauge", "Requests with data under way.", load(&self.0.in_flight)),
             ("upload_part_retries", "counter", "Requests that were tried again.", load(&self.0.retries)),
             (
@@ -189,13 +189,13 @@ impl Metrics {
     }
 }
 
-fn pending(known: &JobsSnapshot) -> u64 {
-    known.records.values().map(|record| record.compensations.len() as u64).sum()
+fn pending_cleanups(cached: &JobsSnapshot) -> u64 {
+    cached.jobs.values().map(|job| job.compensations.len() as u64).sum()
 }
 
 /// Also while the freeze lasts, which is when an alarm needs it.
-fn read_only_ms(record: &Record, now_ms: u64) -> u64 {
-    let Some(freeze) = record.freeze else { return 0 };
-    let until_ms = if freeze.thawed_ms > 0 { freeze.thawed_ms } else { now_ms };
-    until_ms.saturating_sub(freeze.started_ms)
+fn read_only_ms(job: &Job, now_ms: u64) -> u64 {
+    let Some(freeze) = job.freeze else { return 0 };
+    let end_ms = if freeze.thawed_ms > 0 { freeze.thawed_ms } else { now_ms };
+    end_ms.saturating_sub(freeze.started_ms)
 }

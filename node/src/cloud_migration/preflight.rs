@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_cloud_migration::{Failure, Options, Record, State, Target};
+use flotilla_cloud_migration::{Job, JobFailure, JobOptions, JobState, JobTarget};
 use flotilla_env::Environment;
 use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
-use flotilla_proto::migration_v1::{Check, HeldGroup, PreflightResponse, WorkResponse};
+use flotilla_proto::migration_v1::{GetWorkerStatusResponse, HostedGroup, PreflightCheck, PreflightResponse};
 use flotilla_shardctrler::api::GroupState;
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 use tokio::time::timeout;
@@ -15,126 +15,146 @@ use tokio::time::timeout;
 use super::job_client::JobClient;
 use super::target;
 use crate::controller::topology::Topology;
-use crate::shard_move::{DELETING, MoveKey, MoveTracker};
+use crate::shard_move::{MoveKey, MoveTracker, STEP_DELETING};
 
 /// How long the target may take, all looks together.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
 /// A move is stuck if so many attempts in a row came to nothing.
-const STUCK_FAILURES: u32 = 8;
+const STUCK_MOVE_FAILURES_MIN: u32 = 8;
 /// What a core dumps and sends in a second, for the estimate only.
-const BYTES_PER_SECOND: u64 = 100 << 20;
+const ESTIMATED_BYTES_PER_SECOND: u64 = 100 << 20;
 
 /// Looks at everything and says what it found.
 pub async fn run(
     env: &Environment,
     topology: &Topology,
     job_client: &JobClient,
-    target: Option<Target>,
-    options: Option<Options>,
+    target: Option<JobTarget>,
+    options: Option<JobOptions>,
 ) -> PreflightResponse {
     let target = target.unwrap_or_default();
-    let options = options.unwrap_or_default().filled();
-    let words = target.check().and_then(|()| options.check());
-    let mut checks =
-        vec![check("options", words.map_err(|refusal| no("options_invalid", false, refusal.message)))];
+    let options = options.unwrap_or_default().with_defaults();
+    let validation = target.validate().and_then(|()| options.validate());
+    let mut checks = vec![check_result(
+        "options",
+        validation.map_err(|refusal| init_failure("options_invalid", false, refusal.message)),
+    )];
     if checks[0].ok {
-        let record = Record { target: Some(target), ..Record::default() };
-        let looked = timeout(TARGET_TIMEOUT, at_target(env, &record)).await;
-        let late = |_| Err(no("target_unreachable", true, "it did not answer within 20 s"));
-        checks.push(check("target", looked.unwrap_or_else(late)));
+        let job = Job { target: Some(target), ..Job::default() };
+        let result = timeout(TARGET_TIMEOUT, check_target(env, &job)).await;
+        let timed_out = |_| Err(init_failure("target_unreachable", true, "it did not answer within 20 s"));
+        checks.push(check_result("target", result.unwrap_or_else(timed_out)));
     }
-    let nodes = job_client.all_workers().await;
-    let held = held(&nodes);
-    checks.push(check("groups", groups(topology, &held)));
-    checks.push(check("moves", moves(&nodes)));
-    let bytes = held.values().map(|(bytes, _)| bytes).sum();
-    checks.push(check("disks", disks(&nodes, &held)));
-    PreflightResponse { elsewhere: None, checks, bytes, seconds: (bytes / BYTES_PER_SECOND).max(1) }
+    let nodes = job_client.all_worker_statuses().await;
+    let summaries = summarize_groups(&nodes);
+    checks.push(check_result("groups", check_groups(topology, &summaries)));
+    checks.push(check_result("moves", check_moves(&nodes)));
+    let bytes = summaries.values().map(|(bytes, _)| bytes).sum();
+    checks.push(check_result("disks", check_disks(&nodes, &summaries)));
+    PreflightResponse { leader: None, checks, bytes, seconds: (bytes / ESTIMATED_BYTES_PER_SECOND).max(1) }
 }
 
-fn check(name: &str, found: Result<(), Failure>) -> Check {
-    let failure = found.err();
+fn check_result(name: &str, result: Result<(), JobFailure>) -> PreflightCheck {
+    let failure = result.err();
     let message = failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default();
-    Check { name: name.to_owned(), ok: failure.is_none(), message, failure }
+    PreflightCheck { name: name.to_owned(), ok: failure.is_none(), message, failure }
 }
 
-fn no(code: &str, retryable: bool, message: impl Into<String>) -> Failure {
-    Failure { code: code.to_owned(), phase: State::Init.into(), message: message.into(), retryable }
+fn init_failure(code: &str, retryable: bool, message: impl Into<String>) -> JobFailure {
+    JobFailure { code: code.to_owned(), phase: JobState::Init.into(), message: message.into(), retryable }
 }
 
-async fn at_target(env: &Environment, record: &Record) -> Result<(), Failure> {
-    let looked = async { target::open_hastily(env, record)?.check_writable().await };
-    looked.await.map_err(|error| target::failure(&error, State::Init))
+async fn check_target(env: &Environment, job: &Job) -> Result<(), JobFailure> {
+    let result = async { target::open_fail_fast(env, job)?.check_writable().await };
+    result.await.map_err(|error| target::job_failure(&error, JobState::Init))
 }
 
 /// The bytes of each group, and whether somebody leads it.
-fn held(nodes: &[WorkResponse]) -> BTreeMap<u64, (u64, bool)> {
-    let mut held: BTreeMap<u64, (u64, bool)> = BTreeMap::new();
-    for HeldGroup { gid, leads, bytes, .. } in nodes.iter().flat_map(|node| &node.groups) {
-        let group = held.entry(*gid).or_default();
-        *group = (group.0.max(*bytes), group.1 || *leads);
+fn summarize_groups(nodes: &[GetWorkerStatusResponse]) -> BTreeMap<u64, (u64, bool)> {
+    let mut summaries: BTreeMap<u64, (u64, bool)> = BTreeMap::new();
+    for HostedGroup { gid, is_leader, bytes, .. } in nodes.iter().flat_map(|node| &node.groups) {
+        let group = summaries.entry(*gid).or_default();
+        *group = (group.0.max(*bytes), group.1 || *is_leader);
     }
-    held
+    summaries
 }
 
-fn groups(topology: &Topology, held: &BTreeMap<u64, (u64, bool)>) -> Result<(), Failure> {
-    let known = topology.now();
+fn check_groups(topology: &Topology, summaries: &BTreeMap<u64, (u64, bool)>) -> Result<(), JobFailure> {
+    let cached = topology.current();
     let live =
-        known.directory.groups.iter().filter(|group| group.gid > 0 && group.state() == GroupState::Live);
+        cached.registry.groups.iter().filter(|group| group.gid > 0 && group.state() == GroupState::Live);
     let live: Vec<u64> = live.map(|group| group.gid).collect();
     if live.is_empty() {
-        return Err(no("no_group", false, "no group has joined: there is nothing to carry; join one first"));
+        return Err(init_failure(
+            "no_group",
+            false,
+            "no group has joined: there is nothing to carry; join one first",
+        ));
     }
-    let led = |gid: &u64| held.get(gid).is_some_and(|(_, led)| *led);
-    let headless: Vec<String> = live.iter().filter(|gid| !led(gid)).map(u64::to_string).collect();
-    if headless.is_empty() {
+    let has_leader = |gid: &u64| summaries.get(gid).is_some_and(|(_, has_leader)| *has_leader);
+    let leaderless: Vec<String> = live.iter().filter(|gid| !has_leader(gid)).map(u64::to_string).collect();
+    if leaderless.is_empty() {
         return Ok(());
     }
-    let headless = headless.join(", ");
-    let message = format!("no leader answers for groups {headless}; bring a majority of their nodes back");
-    Err(no("no_leader", true, message))
+    let leaderless = leaderless.join(", ");
+    let message = format!("no leader answers for groups {leaderless}; bring a majority of their nodes back");
+    Err(init_failure("no_leader", true, message))
 }
 
 /// Moves that go on are waited for; one that fails and fails would only use up the time for that.
-fn moves(nodes: &[WorkResponse]) -> Result<(), Failure> {
+fn check_moves(nodes: &[GetWorkerStatusResponse]) -> Result<(), JobFailure> {
     match nodes.iter().flat_map(|node| &node.groups).find(|group| !group.stuck_move.is_empty()) {
-        Some(HeldGroup { stuck_move, .. }) => {
-            Err(no("moves_stuck", true, format!("{stuck_move}; see flotilla status")))
+        Some(HostedGroup { stuck_move, .. }) => {
+            Err(init_failure("moves_stuck", true, format!("{stuck_move}; see flotilla status")))
         }
         None => Ok(()),
     }
 }
 
 /// Each node must have room for all that it may be given: in the worst case every group that it hosts, uncompressed.
-fn disks(nodes: &[WorkResponse], held: &BTreeMap<u64, (u64, bool)>) -> Result<(), Failure> {
-    let lack = |WorkResponse { node, groups, disk_free_bytes: free, .. }: &WorkResponse| {
-        let needed: u64 = groups.iter().filter_map(|group| Some(held.get(&group.gid)?.0)).sum();
-        (*free < needed).then(|| format!("node {node} has {free} bytes free and may need {needed}"))
-    };
-    let tight: Vec<String> = nodes.iter().filter_map(lack).collect();
-    if tight.is_empty() {
+fn check_disks(
+    nodes: &[GetWorkerStatusResponse],
+    summaries: &BTreeMap<u64, (u64, bool)>,
+) -> Result<(), JobFailure> {
+    let shortage =
+        |GetWorkerStatusResponse { node, groups, disk_free_bytes: free, .. }: &GetWorkerStatusResponse| {
+            let needed: u64 = groups.iter().filter_map(|group| Some(summaries.get(&group.gid)?.0)).sum();
+            (*free < needed).then(|| format!("node {node} has {free} bytes free and may need {needed}"))
+        };
+    let shortages: Vec<String> = nodes.iter().filter_map(shortage).collect();
+    if shortages.is_empty() {
         return Ok(());
     }
-    Err(no("no_space", false, format!("{}, until the dump is sent: make room", tight.join(", "))))
+    Err(init_failure(
+        "no_space",
+        false,
+        format!("{}, until the dump is sent: make room", shortages.join(", ")),
+    ))
 }
 
 /// What preflight wants to know of a replica; none: it has no shards to speak of.
-pub fn held_group(replica: &ReplicaStatus, moves: &MoveTracker) -> Option<HeldGroup> {
+pub fn describe_replica(replica: &ReplicaStatus, moves: &MoveTracker) -> Option<HostedGroup> {
     let (gid, shards) = (replica.gid, &replica.group.as_ref()?.shards);
-    let is_stuck = |one: &&MoveProgress| {
-        let key = MoveKey { gid: GroupId(gid), config: ConfigNum(one.config), shard: ShardId(one.shard) };
-        moves.failures(key) >= STUCK_FAILURES
+    let is_stuck = |progress: &&MoveProgress| {
+        let key =
+            MoveKey { gid: GroupId(gid), config: ConfigNum(progress.config), shard: ShardId(progress.shard) };
+        moves.consecutive_failures(key) >= STUCK_MOVE_FAILURES_MIN
     };
-    let stuck = replica.moves.iter().find(is_stuck).map(|one| {
-        let MoveProgress { shard, from, retries, last_error, .. } = one;
-        let what = match one.step.as_str() {
-            DELETING => format!("is not deleted by group {from}"),
+    let stuck = replica.moves.iter().find(is_stuck).map(|progress| {
+        let MoveProgress { shard, from, retries, last_error, .. } = progress;
+        let what = match progress.step.as_str() {
+            STEP_DELETING => format!("is not deleted by group {from}"),
             _ => format!("does not get to group {gid}"),
         };
         format!("shard {shard} {what} after {retries} attempts: {last_error}")
     });
     let bytes = shards.iter().map(|shard| shard.bytes).sum();
-    Some(HeldGroup { gid, leads: replica.role == "leader", bytes, stuck_move: stuck.unwrap_or_default() })
+    Some(HostedGroup {
+        gid,
+        is_leader: replica.role == "leader",
+        bytes,
+        stuck_move: stuck.unwrap_or_default(),
+    })
 }
 
 /// Returns the free space on the file system of `dir`, or `u64::MAX` if that is unknown.
@@ -147,17 +167,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_needs_room_for_its_own_groups_only() {
+    fn disk_check_counts_only_hosted_groups() {
         let node = |node, disk_free_bytes, gids: &[u64]| {
-            let groups = gids.iter().map(|gid| HeldGroup { gid: *gid, bytes: 100, ..HeldGroup::default() });
-            WorkResponse { node, disk_free_bytes, groups: groups.collect(), ..WorkResponse::default() }
+            let groups =
+                gids.iter().map(|gid| HostedGroup { gid: *gid, bytes: 100, ..HostedGroup::default() });
+            GetWorkerStatusResponse {
+                node,
+                disk_free_bytes,
+                groups: groups.collect(),
+                ..GetWorkerStatusResponse::default()
+            }
         };
-        let look = |free| {
+        let check_with_free = |free| {
             let nodes = [node(1, 100, &[1]), node(2, free, &[2, 3]), node(3, 0, &[])];
-            disks(&nodes, &held(&nodes))
+            check_disks(&nodes, &summarize_groups(&nodes))
         };
-        assert_eq!(look(200), Ok(()));
-        let said = "node 2 has 199 bytes free and may need 200, until the dump is sent: make room";
-        assert_eq!(look(199), Err(no("no_space", false, said)));
+        assert_eq!(check_with_free(200), Ok(()));
+        let expected = "node 2 has 199 bytes free and may need 200, until the dump is sent: make room";
+        assert_eq!(check_with_free(199), Err(init_failure("no_space", false, expected)));
     }
 }

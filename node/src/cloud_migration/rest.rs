@@ -12,10 +12,10 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{post, put};
 use axum::{Json, Router};
-use flotilla_cloud_migration::view::View;
-use flotilla_cloud_migration::{FreezeUntil, Options, Target};
+use flotilla_cloud_migration::view::JobView;
+use flotilla_cloud_migration::{FreezeUntil, JobOptions, JobTarget};
 use flotilla_env::Random;
-use flotilla_proto::migration_v1::{StartRequest, Verdict};
+use flotilla_proto::migration_v1::{ChangeCode, StartRequest};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -41,7 +41,7 @@ struct StartBody {
 }
 
 #[derive(Clone)]
-struct Api {
+struct ApiState {
     job_client: JobClient,
     random: Arc<dyn Random>,
 }
@@ -49,60 +49,62 @@ struct Api {
 /// The resource's routes.
 pub fn routes(job_client: JobClient, random: Arc<dyn Random>) -> Router {
     Router::new()
-        .route("/api/cloud-migration", post(start).get(newest))
+        .route("/api/cloud-migration", post(start).get(get_latest))
         .route("/api/cloud-migration/cancel", put(cancel))
-        .with_state(Api { job_client, random })
+        .with_state(ApiState { job_client, random })
 }
 
 async fn start(
-    State(api): State<Api>,
+    State(api): State<ApiState>,
     body: Result<Json<StartBody>, axum::extract::rejection::JsonRejection>,
 ) -> Response {
-    let request =
-        match body.map_err(|error| error.body_text()).and_then(|Json(body)| request(body, &*api.random)) {
-            Ok(request) => request,
-            Err(message) => return said(StatusCode::BAD_REQUEST, &message),
-        };
+    let request = match body
+        .map_err(|error| error.body_text())
+        .and_then(|Json(body)| parse_start_request(body, &*api.random))
+    {
+        Ok(request) => request,
+        Err(message) => return error_response(StatusCode::BAD_REQUEST, &message),
+    };
     match api.job_client.start(request).await {
-        Ok(answer) => match (answer.verdict(), &answer.record) {
-            (Verdict::Accepted, Some(record)) => Json(View::of(record)).into_response(),
-            (Verdict::Accepted, None) => Json(json!({ "id": answer.id })).into_response(),
+        Ok(response) => match (response.code(), &response.job) {
+            (ChangeCode::Accepted, Some(job)) => Json(JobView::from_job(job)).into_response(),
+            (ChangeCode::Accepted, None) => Json(json!({ "id": response.id })).into_response(),
             (verdict, _) => {
-                let mut body = json!({ "error": answer.message, "id": answer.id });
-                if let Some(failure) = answer.failure {
+                let mut body = json!({ "error": response.message, "id": response.id });
+                if let Some(failure) = response.failure {
                     body["phase"] = failure.phase().name().into();
                     (body["code"], body["retryable"]) = (failure.code.into(), failure.retryable.into());
                 }
-                (status(verdict), Json(body)).into_response()
+                (http_status(verdict), Json(body)).into_response()
             }
         },
         Err(error) => unavailable(&error),
     }
 }
 
-async fn newest(State(api): State<Api>) -> Response {
-    match api.job_client.newest().await {
-        Ok(Some(record)) => Json(View::of(&record)).into_response(),
+async fn get_latest(State(api): State<ApiState>) -> Response {
+    match api.job_client.latest_job().await {
+        Ok(Some(job)) => Json(JobView::from_job(&job)).into_response(),
         Ok(None) => StatusCode::NO_CONTENT.into_response(),
         Err(error) => unavailable(&error),
     }
 }
 
-async fn cancel(State(api): State<Api>) -> Response {
+async fn cancel(State(api): State<ApiState>) -> Response {
     match api.job_client.cancel(0).await {
-        Ok(answer) => Json(answer.count).into_response(),
+        Ok(response) => Json(response.count).into_response(),
         Err(error) => unavailable(&error),
     }
 }
 
-fn request(body: StartBody, random: &dyn Random) -> Result<StartRequest, String> {
-    let until = match body.freeze_until.as_str() {
+fn parse_start_request(body: StartBody, random: &dyn Random) -> Result<StartRequest, String> {
+    let freeze_until = match body.freeze_until.as_str() {
         "" => FreezeUntil::Dumped,
-        word => FreezeUntil::from_name(word)
-            .ok_or_else(|| format!("freeze_until: {word:?} is none of pinned, dumped, uploaded, done"))?,
+        name => FreezeUntil::from_name(name)
+            .ok_or_else(|| format!("freeze_until: {name:?} is none of pinned, dumped, uploaded, done"))?,
     };
-    let options = Options {
-        freeze_until: until.into(),
+    let options = JobOptions {
+        freeze_until: freeze_until.into(),
         part_bytes: body.part_bytes,
         multipart_bytes: body.multipart_bytes,
         file_bytes: body.file_bytes,
@@ -111,11 +113,11 @@ fn request(body: StartBody, random: &dyn Random) -> Result<StartRequest, String>
         upload_bytes_per_second: body.upload_bytes_per_second,
         keep_objects: body.keep_objects,
         keep_files: body.keep_files,
-        ..Options::default()
+        ..JobOptions::default()
     };
-    let target = Target { url: body.target, credentials_file: body.credentials_file };
-    let fresh = || random.next_u64().max(1);
-    let request_id = if body.request_id == 0 { fresh() } else { body.request_id };
+    let target = JobTarget { url: body.target, credentials_file: body.credentials_file };
+    let new_id = || random.next_u64().max(1);
+    let request_id = if body.request_id == 0 { new_id() } else { body.request_id };
     Ok(StartRequest {
         request_id,
         target: Some(target),
@@ -124,22 +126,22 @@ fn request(body: StartBody, random: &dyn Random) -> Result<StartRequest, String>
     })
 }
 
-fn status(verdict: Verdict) -> StatusCode {
+fn http_status(verdict: ChangeCode) -> StatusCode {
     match verdict {
-        Verdict::Unspecified => StatusCode::BAD_GATEWAY,
-        Verdict::Accepted => StatusCode::OK,
-        Verdict::Invalid => StatusCode::BAD_REQUEST,
-        Verdict::NotFound => StatusCode::NOT_FOUND,
-        Verdict::Conflict => StatusCode::CONFLICT,
-        Verdict::Terminal | Verdict::Fenced | Verdict::Refused => StatusCode::UNPROCESSABLE_ENTITY,
-        Verdict::TooMany => StatusCode::TOO_MANY_REQUESTS,
+        ChangeCode::Unspecified => StatusCode::BAD_GATEWAY,
+        ChangeCode::Accepted => StatusCode::OK,
+        ChangeCode::Invalid => StatusCode::BAD_REQUEST,
+        ChangeCode::NotFound => StatusCode::NOT_FOUND,
+        ChangeCode::Conflict => StatusCode::CONFLICT,
+        ChangeCode::Terminal | ChangeCode::Fenced | ChangeCode::Refused => StatusCode::UNPROCESSABLE_ENTITY,
+        ChangeCode::TooMany => StatusCode::TOO_MANY_REQUESTS,
     }
 }
 
-fn said(status: StatusCode, message: &str) -> Response {
+fn error_response(status: StatusCode, message: &str) -> Response {
     (status, Json(json!({ "error": message }))).into_response()
 }
 
 fn unavailable(error: &JobRpcError) -> Response {
-    said(StatusCode::SERVICE_UNAVAILABLE, &error.to_string())
+    error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string())
 }

@@ -14,10 +14,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use flotilla_cloud_migration::record::Record;
+use flotilla_cloud_migration::job::Job;
 use flotilla_env::RateLimiter;
 use flotilla_objstore::{LocalFile, LocalFiles};
-use flotilla_raft_store::{Disk, ExportCheckpoint, File, Files, OpenMode, blocking};
+use flotilla_raft_store::{Disk, ExportCheckpoint, File, FileSystem, OpenMode, blocking};
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
 use parking_lot::Mutex;
@@ -29,27 +29,27 @@ pub struct StagingArea(Arc<Inner>);
 struct Inner {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    pins: Mutex<BTreeMap<(u64, GroupId), Arc<ExportCheckpoint<ShardKv>>>>,
+    checkpoints: Mutex<BTreeMap<(u64, GroupId), Arc<ExportCheckpoint<ShardKv>>>>,
     /// Held while a folder is made: whoever finds it there relies on it. Inside, the migrations that get none any more.
-    making: Mutex<BTreeSet<u64>>,
+    closed_jobs: Mutex<BTreeSet<u64>>,
     /// The rate of the newest migration that was dumped.
-    pace: Mutex<(u64, RateLimiter)>,
+    rate_limiter: Mutex<(u64, RateLimiter)>,
 }
 
 /// The end of the name of a file that is being written.
-const UNFINISHED: &str = "part";
+const PARTIAL_EXTENSION: &str = "part";
 
 impl StagingArea {
     /// The part of the node whose data is in `dir` of this disk. Removes what a crash left unfinished.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Self> {
         let dir = dir.join("migration");
-        let pace = Mutex::new((0, RateLimiter::new(0)));
-        let (pins, making) = (Mutex::default(), Mutex::default());
-        let staging = Self(Arc::new(Inner { disk, dir, pins, making, pace }));
-        for id in staging.local()? {
-            for entry in staging.files().list(&staging.folder(id))? {
-                let path = staging.folder(id).join(entry.name);
-                if path.extension().is_some_and(|extension| extension == UNFINISHED) {
+        let rate_limiter = Mutex::new((0, RateLimiter::new(0)));
+        let (checkpoints, closed_jobs) = (Mutex::default(), Mutex::default());
+        let staging = Self(Arc::new(Inner { disk, dir, checkpoints, closed_jobs, rate_limiter }));
+        for id in staging.job_ids()? {
+            for entry in staging.files().list(&staging.job_dir(id))? {
+                let path = staging.job_dir(id).join(entry.name);
+                if path.extension().is_some_and(|extension| extension == PARTIAL_EXTENSION) {
                     staging.files().remove_file(&path)?;
                 }
             }
@@ -58,69 +58,69 @@ impl StagingArea {
     }
 
     /// The files of the disk.
-    pub(super) fn files(&self) -> &dyn Files {
+    pub(super) fn files(&self) -> &dyn FileSystem {
         self.0.disk.files()
     }
 
     /// The migrations of which there are files or pins here.
-    pub fn local(&self) -> io::Result<Vec<u64>> {
+    pub fn job_ids(&self) -> io::Result<Vec<u64>> {
         let entries = match self.files().list(&self.0.dir) {
             // There may be pins all the same: this node has made no file yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             entries => entries?,
         };
-        let mut found: Vec<u64> =
+        let mut ids: Vec<u64> =
             entries.iter().filter_map(|entry| entry.name.strip_prefix('m')?.parse().ok()).collect();
-        found.extend(self.0.pins.lock().keys().map(|(id, _)| *id));
-        found.sort_unstable();
-        found.dedup();
-        Ok(found)
+        ids.extend(self.0.checkpoints.lock().keys().map(|(id, _)| *id));
+        ids.sort_unstable();
+        ids.dedup();
+        Ok(ids)
     }
 
     /// The folder of a migration's files.
-    pub fn folder(&self, id: u64) -> PathBuf {
+    pub fn job_dir(&self, id: u64) -> PathBuf {
         self.0.dir.join(format!("m{id}"))
     }
 
     /// Where a file is, once it is whole.
     pub fn path(&self, id: u64, index: u32) -> PathBuf {
-        self.folder(id).join(format!("f{index:06}.kvd"))
+        self.job_dir(id).join(format!("f{index:06}.kvd"))
     }
 
     /// Where a file is while it is being written.
-    pub(super) fn unfinished(&self, id: u64, index: u32) -> PathBuf {
-        self.path(id, index).with_extension(UNFINISHED)
+    pub(super) fn partial_path(&self, id: u64, index: u32) -> PathBuf {
+        self.path(id, index).with_extension(PARTIAL_EXTENSION)
     }
 
     /// A migration is over: work that has yet to notice must not make its folder again, when that is said to be gone.
     pub(super) fn close(&self, id: u64) {
-        blocking(|| self.0.making.lock().insert(id));
+        blocking(|| self.0.closed_jobs.lock().insert(id));
     }
 
     /// Makes the folder of a migration, for this user alone, so that a power cut does not take it back.
-    pub(super) fn make_folder(&self, id: u64) -> io::Result<()> {
-        let (files, folder) = (self.files(), self.folder(id));
+    pub(super) fn create_job_dir(&self, id: u64) -> io::Result<()> {
+        let (files, dir) = (self.files(), self.job_dir(id));
         blocking(|| {
-            let closed = self.0.making.lock();
+            let closed = self.0.closed_jobs.lock();
             if closed.contains(&id) {
                 return Err(io::Error::other("the migration is over"));
             }
-            if files.is_dir(&folder) {
+            if files.is_dir(&dir) {
                 return Ok(());
             }
-            files.create_private_dir(&folder)?;
-            folder.ancestors().skip(1).take(2).try_for_each(|above| files.sync_dir(above))
+            files.create_private_dir(&dir)?;
+            dir.ancestors().skip(1).take(2).try_for_each(|ancestor| files.sync_dir(ancestor))
         })
     }
 
     /// Gives a file that is whole and synced its name, durably: the groups are thawed because it is here.
     pub(super) fn finish(&self, id: u64, index: u32) -> io::Result<()> {
-        self.files().rename(&self.unfinished(id, index), &self.path(id, index))?;
-        self.files().sync_dir(&self.folder(id))
+        self.files().rename(&self.partial_path(id, index), &self.path(id, index))?;
+        self.files().sync_dir(&self.job_dir(id))
     }
 
     /// Whether a whole file of this length is here.
-    pub fn has(&self, id: u64, index: u32, length: u64) -> bool {
+    pub fn has_file(&self, id: u64, index: u32, length: u64) -> bool {
         let size = self.files().open(&self.path(id, index), OpenMode::Read).and_then(|file| file.size());
         size.is_ok_and(|size| size == length)
     }
@@ -135,55 +135,55 @@ impl StagingArea {
 
     /// Removes everything of a migration: its pins and its files. Whoever still reads one of them keeps it until the end.
     pub fn discard(&self, id: u64) -> io::Result<()> {
-        let pins = {
-            let mut pins = self.0.pins.lock();
-            let later = pins.split_off(&(id + 1, GroupId(0)));
-            let own = pins.split_off(&(id, GroupId(0)));
-            pins.extend(later);
-            own
+        let checkpoints = {
+            let mut checkpoints = self.0.checkpoints.lock();
+            let later = checkpoints.split_off(&(id + 1, GroupId(0)));
+            let removed = checkpoints.split_off(&(id, GroupId(0)));
+            checkpoints.extend(later);
+            removed
         };
-        drop(pins);
-        match self.files().remove_dir_all(&self.folder(id)) {
+        drop(checkpoints);
+        match self.files().remove_dir_all(&self.job_dir(id)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
 
     /// The rate at which this node dumps, all its groups together.
-    pub(super) fn pace(&self, record: &Record) -> RateLimiter {
-        let mut held = self.0.pace.lock();
-        if held.0 != record.id {
-            let rate = record.options.as_ref().map_or(0, |options| options.dump_bytes_per_second);
-            *held = (record.id, RateLimiter::new(rate));
+    pub(super) fn rate_limiter(&self, job: &Job) -> RateLimiter {
+        let mut current = self.0.rate_limiter.lock();
+        if current.0 != job.id {
+            let rate = job.options.as_ref().map_or(0, |options| options.dump_bytes_per_second);
+            *current = (job.id, RateLimiter::new(rate));
         }
-        held.1.clone()
+        current.1.clone()
     }
 
-    pub(super) fn pin(&self, id: u64, gid: GroupId) -> Option<Arc<ExportCheckpoint<ShardKv>>> {
-        self.0.pins.lock().get(&(id, gid)).cloned()
+    pub(super) fn checkpoint(&self, id: u64, gid: GroupId) -> Option<Arc<ExportCheckpoint<ShardKv>>> {
+        self.0.checkpoints.lock().get(&(id, gid)).cloned()
     }
 
     /// Keeps a pin, unless there is one: the first one counts.
-    pub(super) fn keep(
+    pub(super) fn insert_checkpoint(
         &self,
         id: u64,
         gid: GroupId,
-        pin: ExportCheckpoint<ShardKv>,
+        checkpoint: ExportCheckpoint<ShardKv>,
     ) -> Arc<ExportCheckpoint<ShardKv>> {
-        self.0.pins.lock().entry((id, gid)).or_insert_with(|| Arc::new(pin)).clone()
+        self.0.checkpoints.lock().entry((id, gid)).or_insert_with(|| Arc::new(checkpoint)).clone()
     }
 }
 
 impl LocalFiles for StagingArea {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn LocalFile>> {
-        Ok(Arc::new(Whole(self.files().open(path, OpenMode::Read)?)))
+        Ok(Arc::new(StagedFile(self.files().open(path, OpenMode::Read)?)))
     }
 }
 
 /// A whole file, to be sent.
-struct Whole(Box<dyn File>);
+struct StagedFile(Box<dyn File>);
 
-impl LocalFile for Whole {
+impl LocalFile for StagedFile {
     fn size(&self) -> io::Result<u64> {
         self.0.size()
     }
@@ -197,22 +197,24 @@ impl LocalFile for Whole {
 mod tests {
     use std::fs;
 
-    use flotilla_raft_store::{DataEngine, DirEntry, Lock, LogEngine, RocksDisk, RocksOptions, SystemFiles};
+    use flotilla_raft_store::{
+        DataEngine, DirEntry, FileLock, LogEngine, OsFileSystem, RocksDisk, RocksOptions,
+    };
     use flotilla_types::EngineError;
 
     use super::*;
 
     /// A disk that knows which directories hold names that a power cut would take back.
     #[derive(Default)]
-    struct Names(Mutex<BTreeSet<PathBuf>>);
+    struct DirSyncTracker(Mutex<BTreeSet<PathBuf>>);
 
-    impl Names {
-        fn changed(&self, path: &Path) {
+    impl DirSyncTracker {
+        fn mark_dirty(&self, path: &Path) {
             self.0.lock().extend(path.parent().map(Path::to_owned));
         }
     }
 
-    impl Disk for Names {
+    impl Disk for DirSyncTracker {
         fn open_log(&self, _: &Path) -> io::Result<Arc<dyn LogEngine>> {
             unreachable!("a staging area has no database")
         }
@@ -225,21 +227,21 @@ mod tests {
             unreachable!("a staging area has no database")
         }
 
-        fn files(&self) -> &dyn Files {
+        fn files(&self) -> &dyn FileSystem {
             self
         }
     }
 
-    macro_rules! as_the_system {
+    macro_rules! delegate_to_system_files {
         ($($name:ident($($argument:ident: $of:ty),*) -> $answer:ty;)*) => {$(
             fn $name(&self, $($argument: $of),*) -> $answer {
-                SystemFiles.$name($($argument),*)
+                OsFileSystem.$name($($argument),*)
             }
         )*};
     }
 
-    impl Files for Names {
-        as_the_system! {
+    impl FileSystem for DirSyncTracker {
+        delegate_to_system_files! {
             open(path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>>;
             read(path: &Path) -> io::Result<Vec<u8>>;
             list(dir: &Path) -> io::Result<Vec<DirEntry>>;
@@ -250,52 +252,54 @@ mod tests {
             remove_dir_all(path: &Path) -> io::Result<()>;
             hard_link(from: &Path, to: &Path) -> io::Result<()>;
             copy(from: &Path, to: &Path) -> io::Result<()>;
-            lock(path: &Path) -> io::Result<Option<Lock>>;
+            lock(path: &Path) -> io::Result<Option<FileLock>>;
         }
 
         fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-            path.ancestors().take_while(|made| !made.is_dir()).for_each(|made| self.changed(made));
-            SystemFiles.create_dir_all(path)
+            path.ancestors()
+                .take_while(|ancestor| !ancestor.is_dir())
+                .for_each(|ancestor| self.mark_dirty(ancestor));
+            OsFileSystem.create_dir_all(path)
         }
 
         fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-            self.changed(to);
-            SystemFiles.rename(from, to)
+            self.mark_dirty(to);
+            OsFileSystem.rename(from, to)
         }
 
         fn sync_dir(&self, dir: &Path) -> io::Result<()> {
             self.0.lock().remove(dir);
-            SystemFiles.sync_dir(dir)
+            OsFileSystem.sync_dir(dir)
         }
     }
 
     #[test]
-    fn a_power_cut_leaves_a_finished_file_its_name() {
+    fn finish_syncs_all_directory_entries() {
         let dir = tempfile::tempdir().expect("a directory");
-        let names = Arc::new(Names::default());
-        let staging = StagingArea::open(names.clone(), dir.path()).expect("opens");
-        staging.make_folder(7).expect("makes");
-        fs::write(staging.unfinished(7, 1), b"whole").expect("writes");
+        let tracker = Arc::new(DirSyncTracker::default());
+        let staging = StagingArea::open(tracker.clone(), dir.path()).expect("opens");
+        staging.create_job_dir(7).expect("makes");
+        fs::write(staging.partial_path(7, 1), b"whole").expect("writes");
         staging.finish(7, 1).expect("finishes");
-        assert!(staging.has(7, 1, 5));
-        assert_eq!(*names.0.lock(), BTreeSet::new(), "directories with names that are not synced");
+        assert!(staging.has_file(7, 1, 5));
+        assert_eq!(*tracker.0.lock(), BTreeSet::new(), "directories with names that are not synced");
     }
 
     #[test]
-    fn a_start_removes_what_was_unfinished_and_keeps_what_was_whole() {
+    fn open_removes_partial_files_and_keeps_complete_ones() {
         let dir = tempfile::tempdir().expect("a directory");
         let disk: Arc<dyn Disk> = Arc::new(RocksDisk::new(&RocksOptions::default()));
         let staging = StagingArea::open(disk.clone(), dir.path()).expect("opens");
-        assert_eq!(staging.local().expect("lists"), Vec::<u64>::new());
-        staging.make_folder(7).expect("makes");
+        assert_eq!(staging.job_ids().expect("lists"), Vec::<u64>::new());
+        staging.create_job_dir(7).expect("makes");
         fs::write(staging.path(7, 1), b"whole").expect("writes");
-        fs::write(staging.unfinished(7, 2), b"torn").expect("writes");
+        fs::write(staging.partial_path(7, 2), b"torn").expect("writes");
         let staging = StagingArea::open(disk, dir.path()).expect("opens");
-        assert!(staging.has(7, 1, 5) && !staging.has(7, 1, 6) && !staging.has(7, 2, 4));
-        assert!(!staging.unfinished(7, 2).exists());
-        assert_eq!(staging.local().expect("lists"), vec![7]);
+        assert!(staging.has_file(7, 1, 5) && !staging.has_file(7, 1, 6) && !staging.has_file(7, 2, 4));
+        assert!(!staging.partial_path(7, 2).exists());
+        assert_eq!(staging.job_ids().expect("lists"), vec![7]);
         staging.discard(7).expect("discards");
         staging.discard(7).expect("again");
-        assert_eq!(staging.local().expect("lists"), Vec::<u64>::new());
+        assert_eq!(staging.job_ids().expect("lists"), Vec::<u64>::new());
     }
 }

@@ -18,7 +18,7 @@ use crate::error::NodeError;
 use crate::options::NodeOptions;
 
 /// How often to look again while another replica leads.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Refuses to create a cluster that knows this node under another disk already: the directory was wiped, and the node
 /// would vote again under a name whose promises are lost. Nobody answering is the normal case of a new cluster.
@@ -27,21 +27,22 @@ pub async fn check_not_wiped(
     disk: DiskId,
     controller: &ControllerClient,
 ) -> Result<(), NodeError> {
-    let own = disk.get();
+    let own_disk = disk.get();
     let others = options.controllers.iter().filter(|(node, _)| *node != options.node);
     for (_, address) in others {
-        let request = QueryRequest { num: None, directory: true, stale: true };
-        let Ok(answer) = controller.query_at(address, request).await else { continue };
-        let Some(directory) = answer.directory.filter(|directory| directory.revision > 0) else { continue };
+        let request = QueryRequest { num: None, registry: true, stale: true };
+        let Ok(response) = controller.query_at(address, request).await else { continue };
+        let Some(registry) = response.registry.filter(|registry| registry.revision > 0) else { continue };
         // Born already: then this disk must be the one that the first member of this node is, or will be, bound to.
         let id = options.node.get();
-        let first = |replica: &Replica| {
-            (replica.node, replica.member) == (id, id) && [0, own].contains(&replica.disk)
+        let is_initial_replica = |replica: &Replica| {
+            (replica.node, replica.member) == (id, id) && [0, own_disk].contains(&replica.disk)
         };
-        let is_first = directory.group(0).is_some_and(|group| group.replicas.iter().any(first));
-        let other_disk = directory.node(id).is_some_and(|known| known.disk != own);
-        if !is_first || other_disk {
-            return Err(NodeError::BornAlready {
+        let is_initial_member =
+            registry.group(0).is_some_and(|group| group.replicas.iter().any(is_initial_replica));
+        let has_other_disk = registry.node(id).is_some_and(|record| record.disk != own_disk);
+        if !is_initial_member || has_other_disk {
+            return Err(NodeError::AlreadyBootstrapped {
                 cluster: options.cluster.to_string(),
                 address: address.clone(),
                 node: options.node.get(),
@@ -54,7 +55,7 @@ pub async fn check_not_wiped(
 /// Proposes the bootstrap command whenever this replica leads, until it is applied. It is idempotent.
 pub async fn create_cluster(group: Group<ShardCtrler>, options: NodeOptions, clock: Arc<dyn Clock>) {
     let mut progress = group.watch();
-    while !group.machine().is_born() {
+    while !group.machine().is_bootstrapped() {
         if group.is_leader() {
             match group.propose(bootstrap_command(&options, clock.now_ms())).await {
                 Ok(response) if response.code() == Code::Ok => {
@@ -68,7 +69,7 @@ pub async fn create_cluster(group: Group<ShardCtrler>, options: NodeOptions, clo
                 Err(_) => {}
             }
         }
-        let changed = timeout(LOOK_INTERVAL, progress.changed()).await;
+        let changed = timeout(POLL_INTERVAL, progress.changed()).await;
         if matches!(changed, Ok(Err(_))) {
             return;
         }

@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_env::Environment;
-use flotilla_env::leader::{Miss, find_leader};
+use flotilla_env::leader::{FailedAttempt, find_leader};
 use flotilla_env::net::{ConnectionClass, GrpcService};
 use flotilla_proto::ctrl_v1::shard_ctrler_service_client::ShardCtrlerServiceClient;
 use flotilla_proto::ctrl_v1::{
-    AdminResponse, Beat, BeatRequest, Directory, GetCareRequest, HandOverRequest, HandOverResponse, Leader,
-    Placed, PlacedRequest, QueryRequest, QueryResponse, Register, RegisterRequest, Report,
-    ReportLoadsRequest, ReportRequest, Response, ShardConfig, WatchConfigRequest, WatchConfigResponse,
+    AdminResponse, FinishReplicaChange, FinishReplicaChangeRequest, GetSchedulerStatusRequest, LeaderHint,
+    NodeHeartbeat, NodeHeartbeatRequest, QueryRequest, QueryResponse, Register, RegisterRequest, Registry,
+    Report, ReportLoadsRequest, ReportRequest, Response, ShardConfig, TransferLocalLeaderRequest,
+    TransferLocalLeaderResponse, WatchConfigRequest, WatchConfigResponse,
 };
-use flotilla_proto::identity::stamp;
+use flotilla_proto::identity::with_identity;
 use flotilla_types::limits::MESSAGE_BYTES_MAX;
 use flotilla_types::{ClusterId, ConfigNum, NodeId};
 use parking_lot::Mutex;
@@ -55,10 +56,10 @@ impl ControllerClient {
 
     /// Where controllers may be, most likely first: the last leader, the directory's, the configured ones.
     pub fn addresses(&self) -> Vec<String> {
-        let known = self.topology.now();
-        let group = known.directory.group(0);
+        let cached = self.topology.current();
+        let group = cached.registry.group(0);
         let replicas = group.into_iter().flat_map(|group| &group.replicas);
-        let listed = replicas.filter_map(|replica| known.address(NodeId(replica.node)).map(str::to_owned));
+        let listed = replicas.filter_map(|replica| cached.address(NodeId(replica.node)).map(str::to_owned));
         let mut addresses: Vec<String> = self.leader().into_iter().collect();
         for address in listed.chain(self.seeds.iter().cloned()) {
             if !addresses.contains(&address) {
@@ -70,61 +71,68 @@ impl ControllerClient {
 
     /// Tells the controller that this node is there. `Err` is a passing failure; a refusal is a response.
     pub async fn register(&self, register: &Register) -> Result<Response, Status> {
-        self.admin(|mut grpc, cluster| {
+        self.call_admin(|mut grpc, cluster| {
             let request = RegisterRequest { register: Some(register.clone()) };
-            async move { grpc.register(stamp(request, Some(cluster))).await }
+            async move { grpc.register(with_identity(request, Some(cluster))).await }
         })
         .await
     }
 
     /// Tells the controller what a group settled.
     pub async fn report(&self, report: Report) -> Result<Response, Status> {
-        self.admin(|mut grpc, cluster| {
+        self.call_admin(|mut grpc, cluster| {
             let request = ReportRequest { report: Some(report) };
-            async move { grpc.report(stamp(request, Some(cluster))).await }
+            async move { grpc.report(with_identity(request, Some(cluster))).await }
         })
         .await
     }
 
     /// Tells the controller that a group's members are what the directory says.
-    pub async fn placed(&self, placed: &Placed) -> Result<Response, Status> {
-        self.admin(|mut grpc, cluster| {
-            let request = PlacedRequest { placed: Some(placed.clone()) };
-            async move { grpc.placed(stamp(request, Some(cluster))).await }
+    pub async fn finish_replica_change(&self, change: &FinishReplicaChange) -> Result<Response, Status> {
+        self.call_admin(|mut grpc, cluster| {
+            let request = FinishReplicaChangeRequest { finish: Some(change.clone()) };
+            async move { grpc.finish_replica_change(with_identity(request, Some(cluster))).await }
         })
         .await
     }
 
     /// Tells the controller's leader, wherever it is, that this node is alive.
-    pub async fn beat(&self, beat: &Beat) -> Result<(), Status> {
+    pub async fn node_heartbeat(&self, heartbeat: &NodeHeartbeat) -> Result<(), Status> {
         self.call_leader(|mut grpc, cluster| async move {
-            let request = BeatRequest { beat: Some(beat.clone()) };
-            let response = grpc.beat(stamp(request, Some(cluster))).await?.into_inner();
+            let request = NodeHeartbeatRequest { heartbeat: Some(heartbeat.clone()) };
+            let response = grpc.node_heartbeat(with_identity(request, Some(cluster))).await?.into_inner();
             Ok(response.leader.map_or(Ok(()), Err))
         })
         .await
     }
 
     /// Asks the node at an address to hand over a group that it leads.
-    pub async fn hand_over(
+    pub async fn transfer_local_leader(
         &self,
         address: &str,
-        request: HandOverRequest,
-    ) -> Result<HandOverResponse, Status> {
+        request: TransferLocalLeaderRequest,
+    ) -> Result<TransferLocalLeaderResponse, Status> {
         let mut grpc = self.grpc(address)?;
-        within(grpc.hand_over(stamp(request, Some(self.cluster)))).await.map(tonic::Response::into_inner)
+        with_timeout(grpc.transfer_local_leader(with_identity(request, Some(self.cluster))))
+            .await
+            .map(tonic::Response::into_inner)
     }
 
     /// Asks any node something that costs nothing, to see that it answers.
-    pub async fn call(&self, address: &str) -> Result<(), Status> {
+    pub async fn ping(&self, address: &str) -> Result<(), Status> {
         let mut grpc = self.grpc(address)?;
-        within(grpc.get_care(stamp(GetCareRequest {}, Some(self.cluster)))).await.map(drop)
+        with_timeout(
+            grpc.get_scheduler_status(with_identity(GetSchedulerStatusRequest {}, Some(self.cluster))),
+        )
+        .await
+        .map(drop)
     }
 
     /// Tells the controller's leader what a group's shards hold and do.
     pub async fn report_loads(&self, request: &ReportLoadsRequest) -> Result<(), Status> {
         self.call_leader(|mut grpc, cluster| async move {
-            let response = grpc.report_loads(stamp(request.clone(), Some(cluster))).await?.into_inner();
+            let response =
+                grpc.report_loads(with_identity(request.clone(), Some(cluster))).await?.into_inner();
             Ok(response.leader.map_or(Ok(()), Err))
         })
         .await
@@ -132,18 +140,18 @@ impl ControllerClient {
 
     /// A configuration by number, from any controller replica that has it, with a directory that is at least as new.
     /// `None`: nobody has it (yet).
-    pub async fn config(&self, num: ConfigNum) -> Result<Option<(ShardConfig, Directory)>, Status> {
+    pub async fn config(&self, num: ConfigNum) -> Result<Option<(ShardConfig, Registry)>, Status> {
         let mut last = Ok(None);
-        let request = |directory| QueryRequest { num: Some(num.get()), directory, stale: true };
+        let request = |registry| QueryRequest { num: Some(num.get()), registry, stale: true };
         for address in self.addresses() {
             // Most polls find nothing yet, and a directory can be large: it is asked for only where there is something.
-            let answer = match self.query_at(&address, request(false)).await {
+            let result = match self.query_at(&address, request(false)).await {
                 Ok(QueryResponse { config: Some(_), .. }) => self.query_at(&address, request(true)).await,
-                answer => answer,
+                result => result,
             };
-            match answer {
-                Ok(QueryResponse { config: Some(config), directory: Some(directory), .. }) => {
-                    return Ok(Some((config, directory)));
+            match result {
+                Ok(QueryResponse { config: Some(config), registry: Some(registry), .. }) => {
+                    return Ok(Some((config, registry)));
                 }
                 Ok(_) => last = Ok(None),
                 Err(status) if last.is_ok() => last = Err(status),
@@ -156,7 +164,7 @@ impl ControllerClient {
     /// What one controller replica has applied.
     pub async fn query_at(&self, address: &str, request: QueryRequest) -> Result<QueryResponse, Status> {
         let mut grpc = self.grpc(address)?;
-        let response = within(grpc.query(stamp(request, Some(self.cluster)))).await?;
+        let response = with_timeout(grpc.query(with_identity(request, Some(self.cluster)))).await?;
         Ok(response.into_inner())
     }
 
@@ -167,7 +175,7 @@ impl ControllerClient {
         request: WatchConfigRequest,
     ) -> Result<Streaming<WatchConfigResponse>, Status> {
         let mut grpc = self.grpc(address)?;
-        let response = within(grpc.watch_config(stamp(request, Some(self.cluster)))).await?;
+        let response = with_timeout(grpc.watch_config(with_identity(request, Some(self.cluster)))).await?;
         Ok(response.into_inner())
     }
 
@@ -180,7 +188,7 @@ impl ControllerClient {
     }
 
     /// Sends a command to the leader of the controller.
-    async fn admin<F, Fut>(&self, call: F) -> Result<Response, Status>
+    async fn call_admin<F, Fut>(&self, call: F) -> Result<Response, Status>
     where
         F: Fn(Grpc, ClusterId) -> Fut,
         Fut: Future<Output = Result<tonic::Response<AdminResponse>, Status>>,
@@ -202,23 +210,23 @@ impl ControllerClient {
     async fn call_leader<T, F, Fut>(&self, call: F) -> Result<T, Status>
     where
         F: Fn(Grpc, ClusterId) -> Fut,
-        Fut: Future<Output = Result<Result<T, Leader>, Status>>,
+        Fut: Future<Output = Result<Result<T, LeaderHint>, Status>>,
     {
         let call = &call;
-        let failed = |status| Miss::new(Some(status));
+        let failed = |status| FailedAttempt::new(Some(status));
         let attempt = |address: String| async move {
             let grpc = self.grpc(&address).map_err(failed)?;
-            let answer = within(call(grpc, self.cluster)).await.map_err(failed)?;
-            answer.map_err(|leader| Miss::redirect(None, &leader.address))
+            let result = with_timeout(call(grpc, self.cluster)).await.map_err(failed)?;
+            result.map_err(|leader| FailedAttempt::redirect(None, &leader.address))
         };
-        let (address, answer) = find_leader(self.addresses(), attempt).await.map_err(summarize)?;
+        let (address, response) = find_leader(self.addresses(), attempt).await.map_err(summarize_errors)?;
         *self.leader.lock() = Some(address);
-        Ok(answer)
+        Ok(response)
     }
 }
 
 /// Picks the error to report from those of all attempts. `None` stands for a redirect.
-fn summarize(errors: Vec<Option<Status>>) -> Status {
+fn summarize_errors(errors: Vec<Option<Status>>) -> Status {
     let none_known = Status::unavailable("no controller address is known");
     errors.into_iter().fold(none_known, |last, error| match error {
         None => Status::unavailable("the controller has no leader yet"),
@@ -228,7 +236,7 @@ fn summarize(errors: Vec<Option<Status>>) -> Status {
     })
 }
 
-async fn within<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     match timeout(ATTEMPT_TIMEOUT, call).await {
         Ok(result) => result,
         Err(_) => Err(Status::deadline_exceeded("no answer within 2 s")),

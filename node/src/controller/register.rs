@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use flotilla_env::Random;
-use flotilla_proto::ctrl_v1::{Code, Directory, Register};
+use flotilla_proto::ctrl_v1::{Code, Register, Registry};
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
@@ -29,15 +29,15 @@ pub async fn keep_registered(
     let NodeIdentity { cluster, node, disk, address } = identity;
     let register =
         Register { cluster: cluster.to_string(), node: node.get(), disk: disk.get(), address, zone };
-    let mut known = topology.watch();
+    let mut topology_rx = topology.watch();
     let mut backoff = BACKOFF;
     loop {
         match controller.register(&register).await {
             Ok(response) if response.code() == Code::Ok => {
                 info!(node = register.node, revision = response.revision, "node registered");
-                let overtaken =
-                    |known: &TopologySnapshot| is_overtaken(&known.directory, &register, response.revision);
-                if known.wait_for(overtaken).await.is_err() {
+                let superseded =
+                    |cached: &TopologySnapshot| is_superseded(&cached.registry, &register, response.revision);
+                if topology_rx.wait_for(superseded).await.is_err() {
                     return Ok(());
                 }
                 warn!(node = register.node, "the directory names another disk or address for this node");
@@ -45,11 +45,11 @@ pub async fn keep_registered(
             // Not created yet: the first leader is about to do it.
             Ok(response) if response.code() == Code::Refused => debug!(message = response.message, "not yet"),
             Ok(response) => {
-                return Err(NodeError::Refused { message: response.message });
+                return Err(NodeError::RegistrationRefused { message: response.message });
             }
             Err(status) if status.code() == tonic::Code::FailedPrecondition => {
                 let message = status.message().to_owned();
-                return Err(NodeError::Refused { message });
+                return Err(NodeError::RegistrationRefused { message });
             }
             Err(status) => debug!(message = status.message(), "controller not reached"),
         }
@@ -59,9 +59,9 @@ pub async fn keep_registered(
 
 /// Whether a directory newer than this registration names another disk at this very address, or this disk at another address. If both
 /// are others, the node has moved: then this process is the one that should be gone.
-fn is_overtaken(directory: &Directory, own: &Register, revision: u64) -> bool {
-    let record = directory.node(own.node);
-    directory.revision > revision
+fn is_superseded(registry: &Registry, own: &Register, revision: u64) -> bool {
+    let record = registry.node(own.node);
+    registry.revision > revision
         && record.is_some_and(|record| (record.address == own.address) != (record.disk == own.disk))
 }
 
@@ -72,18 +72,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_later_word_of_another_disk_or_address_is_answered() {
+    fn reregisters_only_after_newer_conflicting_record() {
         let own = Register { node: 2, disk: 7, address: "a:1".to_owned(), ..Register::default() };
-        let directory = |revision, disk, address: &str| Directory {
+        let registry = |revision, disk, address: &str| Registry {
             revision,
             nodes: vec![NodeRecord { node: 2, disk, address: address.to_owned(), ..NodeRecord::default() }],
-            ..Directory::default()
+            ..Registry::default()
         };
-        assert!(is_overtaken(&directory(6, 3, "a:1"), &own, 5));
-        assert!(is_overtaken(&directory(6, 7, "b:1"), &own, 5), "nobody else has this disk");
-        assert!(!is_overtaken(&directory(6, 7, "a:1"), &own, 5), "it is this one");
-        assert!(!is_overtaken(&directory(5, 3, "a:1"), &own, 5), "that was before");
-        assert!(!is_overtaken(&directory(6, 3, "b:1"), &own, 5), "the node has moved");
-        assert!(!is_overtaken(&Directory::default(), &own, 0));
+        assert!(is_superseded(&registry(6, 3, "a:1"), &own, 5));
+        assert!(is_superseded(&registry(6, 7, "b:1"), &own, 5), "nobody else has this disk");
+        assert!(!is_superseded(&registry(6, 7, "a:1"), &own, 5), "it is this one");
+        assert!(!is_superseded(&registry(5, 3, "a:1"), &own, 5), "that was before");
+        assert!(!is_superseded(&registry(6, 3, "b:1"), &own, 5), "the node has moved");
+        assert!(!is_superseded(&Registry::default(), &own, 0));
     }
 }

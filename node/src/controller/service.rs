@@ -8,17 +8,18 @@ use std::sync::Arc;
 
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerService;
 use flotilla_proto::ctrl_v1::{
-    AdminResponse, Beat, BeatRequest, BeatResponse, CancelMoveRequest, ChangeReplicasRequest, Code,
-    ConfigureRequest, Directory, DrainRequest, GetCareRequest, GetCareResponse, GetStatusRequest,
-    GetStatusResponse, HandOverRequest, HandOverResponse, JoinRequest, Leader, LeaveRequest, LockRequest,
-    MoveManyRequest, MoveRequest, PlacedRequest, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest,
-    QueryResponse, Register, RegisterRequest, ReportLoadsRequest, ReportLoadsResponse, ReportRequest,
-    ShardConfig, TransferLeaderRequest, UnlockRequest, WatchConfigRequest, WatchConfigResponse,
+    AdminResponse, CancelMoveRequest, ChangeReplicasRequest, Code, ConfigureRequest, DrainRequest,
+    FinishReplicaChangeRequest, GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest,
+    GetStatusResponse, JoinRequest, LeaderHint, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest,
+    NodeHeartbeat, NodeHeartbeatRequest, NodeHeartbeatResponse, PlanRebalanceRequest, PlanRebalanceResponse,
+    QueryRequest, QueryResponse, Register, RegisterRequest, Registry, ReportLoadsRequest,
+    ReportLoadsResponse, ReportRequest, ShardConfig, TransferLeaderRequest, TransferLocalLeaderRequest,
+    TransferLocalLeaderResponse, UnlockRequest, WatchConfigRequest, WatchConfigResponse,
 };
 use flotilla_raft_store::{Group, ProposeError, ReadError, Store};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::command::Kind;
-use flotilla_shardctrler::api::{Answer, Command, ConfigAnswer, ControllerStatus, Query};
+use flotilla_shardctrler::api::{Command, ConfigLookup, ControllerStatus, Query, QueryResult};
 use flotilla_types::{ConfigNum, NodeId};
 use futures::{Stream, stream};
 use tonic::{Request, Response, Status};
@@ -27,7 +28,7 @@ use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 use crate::options::NodeIdentity;
 use crate::replica::Replicas;
-use crate::replica::peers::Peers;
+use crate::replica::peers::GroupClient;
 use crate::scheduler::{Scheduler, admission, leader_transfer, rebalance};
 use crate::server::status::role_name;
 
@@ -38,41 +39,50 @@ pub struct ControllerHandler {
     pub topology: Topology,
     pub store: Arc<Store>,
     pub controller: ControllerClient,
-    pub peers: Peers,
+    pub peers: GroupClient,
     pub scheduler: Scheduler,
 }
 
 impl ControllerHandler {
-    fn leader(&self) -> Leader {
+    fn leader_hint(&self) -> LeaderHint {
         let peer = self.replicas.controller().and_then(|group| group.leader()).map(|(_, peer)| peer);
         let (node, address) = peer.map_or((0, String::new()), |peer| (peer.node.get(), peer.address));
-        Leader { node, address, controllers: self.controller.addresses() }
+        LeaderHint { node, address, controllers: self.controller.addresses() }
     }
 
     /// The controller's replica here, if it leads.
-    fn leading(&self) -> Option<Group<ShardCtrler>> {
+    fn leader_replica(&self) -> Option<Group<ShardCtrler>> {
         self.replicas.controller().filter(Group::is_leader)
     }
 
     /// What speaks against a wish by what this node hears of the others, if it leads the controller: the state does not know who is
     /// silent.
-    fn refusal<W>(&self, command: Option<&W>, check: admission::Check<W>) -> Option<Response<AdminResponse>> {
-        let (group, command) = self.leading().zip(command)?;
+    fn check_admission<W>(
+        &self,
+        command: Option<&W>,
+        check: admission::AdmissionCheck<W>,
+    ) -> Option<Response<AdminResponse>> {
+        let (group, command) = self.leader_replica().zip(command)?;
         let response = check(&self.scheduler.liveness, &group, command)?;
         Some(Response::new(AdminResponse { leader: None, response: Some(response) }))
     }
 
-    async fn admin(&self, request_id: u64, kind: Option<Kind>) -> Result<Response<AdminResponse>, Status> {
-        let elsewhere = || Ok(Response::new(AdminResponse { leader: Some(self.leader()), response: None }));
-        let Some(group) = self.replicas.controller() else { return elsewhere() };
+    async fn propose_admin(
+        &self,
+        request_id: u64,
+        kind: Option<Kind>,
+    ) -> Result<Response<AdminResponse>, Status> {
+        let redirect =
+            || Ok(Response::new(AdminResponse { leader: Some(self.leader_hint()), response: None }));
+        let Some(group) = self.replicas.controller() else { return redirect() };
         let kind = kind
             .ok_or_else(|| Status::invalid_argument("the request has no body: fill in the message field"))?;
-        let now_ms = group.stamp().await;
+        let now_ms = group.command_timestamp().await;
         match group.propose(Command { request_id, now_ms, kind: Some(kind) }).await {
             Ok(response) => Ok(Response::new(AdminResponse { leader: None, response: Some(response) })),
-            Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => elsewhere(),
-            Err(ProposeError::Unknown(why)) => {
-                let message = format!("outcome unknown, repeat with the same request id: {why}");
+            Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => redirect(),
+            Err(ProposeError::Unknown(reason)) => {
+                let message = format!("outcome unknown, repeat with the same request id: {reason}");
                 Err(Status::deadline_exceeded(message))
             }
             Err(error @ ProposeError::Overloaded { .. }) => {
@@ -85,36 +95,36 @@ impl ControllerHandler {
     }
 
     /// Controllers that have all moved find each other by this: while nobody leads them, the directory stays as it is.
-    fn meet(&self, other: &Register) {
-        let alone = self.replicas.controller().is_some_and(|group| group.leader().is_none());
+    fn learn_peer_address(&self, other: &Register) {
+        let is_leaderless = self.replicas.controller().is_some_and(|group| group.leader().is_none());
         // Only nodes of the directory: what is remembered must be bounded.
-        let known = self.topology.now();
-        if alone && known.directory.node(other.node).is_some_and(|record| record.disk == other.disk) {
-            self.store.know_addresses([(NodeId(other.node), other.address.clone())]);
+        let cached = self.topology.current();
+        if is_leaderless && cached.registry.node(other.node).is_some_and(|record| record.disk == other.disk) {
+            self.store.update_addresses([(NodeId(other.node), other.address.clone())]);
         }
     }
 
-    async fn answer(&self, request: &QueryRequest) -> Result<QueryResponse, Status> {
-        let Some(group) = self.replicas.controller() else { return Ok(self.answer_from_topology(request)) };
+    async fn handle_query(&self, request: &QueryRequest) -> Result<QueryResponse, Status> {
+        let Some(group) = self.replicas.controller() else { return Ok(self.query_from_cache(request)) };
         let num = request.num.map(ConfigNum);
         let mut response = QueryResponse::default();
-        match ask(&group, Query::Config(num), request.stale).await {
-            Ok(Answer::Config(ConfigAnswer::Found(config))) => response.config = Some(config),
+        match read_replica(&group, Query::Config(num), request.stale).await {
+            Ok(QueryResult::Config(ConfigLookup::Found(config))) => response.config = Some(config),
             Ok(_) => {}
-            Err(error) => return self.read_failure(error),
+            Err(error) => return self.read_error_response(error),
         }
         let machine = group.machine();
-        (response.latest, response.oldest) = (machine.latest().num, machine.oldest().get());
-        if request.directory {
-            response.directory = Some((**machine.directory()).clone());
+        (response.latest, response.oldest) = (machine.latest_config().num, machine.oldest_config().get());
+        if request.registry {
+            response.registry = Some((**machine.registry()).clone());
         }
         Ok(response)
     }
 
-    fn read_failure(&self, error: ReadError) -> Result<QueryResponse, Status> {
+    fn read_error_response(&self, error: ReadError) -> Result<QueryResponse, Status> {
         match error {
             ReadError::NotLeader { .. } | ReadError::Stopped => {
-                Ok(QueryResponse { leader: Some(self.leader()), ..QueryResponse::default() })
+                Ok(QueryResponse { leader: Some(self.leader_hint()), ..QueryResponse::default() })
             }
             ReadError::NoQuorum => Err(Status::unavailable("no majority of the controller answers")),
             ReadError::Overloaded { .. } => Err(Status::resource_exhausted(error.to_string())),
@@ -123,19 +133,24 @@ impl ControllerHandler {
     }
 
     // A node without a controller replica answers a stale question for what it knows, and sends all else away.
-    fn answer_from_topology(&self, request: &QueryRequest) -> QueryResponse {
-        let known = self.topology.now();
-        let fits = request.num.is_none_or(|num| num == known.config.num) && known.directory.revision > 0;
-        if !request.stale || !fits {
-            return QueryResponse { leader: Some(self.leader()), ..QueryResponse::default() };
+    fn query_from_cache(&self, request: &QueryRequest) -> QueryResponse {
+        let cached = self.topology.current();
+        let is_cached =
+            request.num.is_none_or(|num| num == cached.config.num) && cached.registry.revision > 0;
+        if !request.stale || !is_cached {
+            return QueryResponse { leader: Some(self.leader_hint()), ..QueryResponse::default() };
         }
-        let directory = request.directory.then(|| (*known.directory).clone());
-        let config = Some((*known.config).clone());
-        QueryResponse { leader: None, config, latest: known.config.num, oldest: known.config.num, directory }
+        let registry = request.registry.then(|| (*cached.registry).clone());
+        let config = Some((*cached.config).clone());
+        QueryResponse { leader: None, config, latest: cached.config.num, oldest: cached.config.num, registry }
     }
 }
 
-async fn ask(group: &Group<ShardCtrler>, query: Query, stale: bool) -> Result<Answer, ReadError> {
+async fn read_replica(
+    group: &Group<ShardCtrler>,
+    query: Query,
+    stale: bool,
+) -> Result<QueryResult, ReadError> {
     if stale { group.read_local(query) } else { group.read(query).await }
 }
 
@@ -143,26 +158,26 @@ async fn ask(group: &Group<ShardCtrler>, query: Query, stale: bool) -> Result<An
 impl ShardCtrlerService for ControllerHandler {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.refusal(request.join.as_ref(), admission::cannot_begin) {
+        if let Some(refusal) = self.check_admission(request.join.as_ref(), admission::check_join) {
             return Ok(refusal);
         }
-        self.admin(request.request_id, request.join.map(Kind::Join)).await
+        self.propose_admin(request.request_id, request.join.map(Kind::Join)).await
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.refusal(request.leave.as_ref(), admission::cannot_leave) {
+        if let Some(refusal) = self.check_admission(request.leave.as_ref(), admission::check_leave) {
             return Ok(refusal);
         }
-        self.admin(request.request_id, request.leave.map(Kind::Leave)).await
+        self.propose_admin(request.request_id, request.leave.map(Kind::Leave)).await
     }
 
     async fn r#move(&self, request: Request<MoveRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.refusal(request.r#move.as_ref(), admission::cannot_move) {
+        if let Some(refusal) = self.check_admission(request.r#move.as_ref(), admission::check_move) {
             return Ok(refusal);
         }
-        self.admin(request.request_id, request.r#move.map(Kind::Move)).await
+        self.propose_admin(request.request_id, request.r#move.map(Kind::Move)).await
     }
 
     async fn cancel_move(
@@ -170,40 +185,42 @@ impl ShardCtrlerService for ControllerHandler {
         request: Request<CancelMoveRequest>,
     ) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some((group, command)) = self.leading().zip(request.cancel)
+        if let Some((group, command)) = self.leader_replica().zip(request.cancel)
             && let Some(refusal) =
-                admission::cannot_cancel(&self.peers, &group, request.request_id, &command).await
+                admission::check_cancel_move(&self.peers, &group, request.request_id, &command).await
         {
             return Ok(Response::new(AdminResponse { leader: None, response: Some(refusal) }));
         }
-        self.admin(request.request_id, request.cancel.map(Kind::CancelMove)).await
+        self.propose_admin(request.request_id, request.cancel.map(Kind::CancelMove)).await
     }
 
     async fn move_many(&self, request: Request<MoveManyRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.refusal(request.moves.as_ref(), admission::cannot_move_many) {
+        if let Some(refusal) = self.check_admission(request.moves.as_ref(), admission::check_move_many) {
             return Ok(refusal);
         }
-        self.admin(request.request_id, request.moves.map(Kind::MoveMany)).await
+        self.propose_admin(request.request_id, request.moves.map(Kind::MoveMany)).await
     }
 
     async fn configure(&self, request: Request<ConfigureRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        self.admin(request.request_id, request.configure.map(Kind::Configure)).await
+        self.propose_admin(request.request_id, request.configure.map(Kind::Configure)).await
     }
 
     async fn report_loads(
         &self,
         request: Request<ReportLoadsRequest>,
     ) -> Result<Response<ReportLoadsResponse>, Status> {
-        let Some(group) = self.leading() else {
-            return Ok(Response::new(ReportLoadsResponse { leader: Some(self.leader()) }));
+        let Some(group) = self.leader_replica() else {
+            return Ok(Response::new(ReportLoadsResponse { leader: Some(self.leader_hint()) }));
         };
         let (machine, request) = (group.machine(), request.into_inner());
         // Only groups of the directory, and no more shards than there are: what is remembered must be bounded.
-        let life = machine.directory().group(request.gid).map(|group| group.incarnation);
-        if life == Some(request.incarnation) && request.shards.len() <= machine.latest().shards.len() {
-            self.scheduler.reports.take(request);
+        let incarnation = machine.registry().group(request.gid).map(|group| group.incarnation);
+        if incarnation == Some(request.incarnation)
+            && request.shards.len() <= machine.latest_config().shards.len()
+        {
+            self.scheduler.reports.record(request);
         }
         Ok(Response::new(ReportLoadsResponse::default()))
     }
@@ -213,7 +230,7 @@ impl ShardCtrlerService for ControllerHandler {
         request: Request<PlanRebalanceRequest>,
     ) -> Result<Response<PlanRebalanceResponse>, Status> {
         let Some(group) = self.replicas.controller().filter(Group::is_leader) else {
-            let leader = Some(self.leader());
+            let leader = Some(self.leader_hint());
             return Ok(Response::new(PlanRebalanceResponse { leader, ..PlanRebalanceResponse::default() }));
         };
         let tolerance = request.into_inner().tolerance_percent;
@@ -223,29 +240,34 @@ impl ShardCtrlerService for ControllerHandler {
 
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<AdminResponse>, Status> {
         let register = request.into_inner().register;
-        register.iter().for_each(|other| self.meet(other));
-        let beat = register.as_ref().map(|own| Beat { node: own.node, disk: own.disk, ..Beat::default() });
-        let answer = self.admin(0, register.map(Kind::Register)).await?;
-        let taken = answer.get_ref().response.as_ref().is_some_and(|response| response.code() == Code::Ok);
+        register.iter().for_each(|other| self.learn_peer_address(other));
+        let heartbeat = register.as_ref().map(|own| NodeHeartbeat {
+            node: own.node,
+            disk: own.disk,
+            ..NodeHeartbeat::default()
+        });
+        let response = self.propose_admin(0, register.map(Kind::Register)).await?;
+        let accepted =
+            response.get_ref().response.as_ref().is_some_and(|response| response.code() == Code::Ok);
         // Whoever has just come is alive, however long it was silent.
-        if let Some(beat) = beat.filter(|_| taken) {
-            self.scheduler.liveness.note(beat);
+        if let Some(heartbeat) = heartbeat.filter(|_| accepted) {
+            self.scheduler.liveness.record_heartbeat(heartbeat);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<AdminResponse>, Status> {
-        self.admin(0, request.into_inner().report.map(Kind::Report)).await
+        self.propose_admin(0, request.into_inner().report.map(Kind::Report)).await
     }
 
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        self.admin(request.request_id, request.lock.map(Kind::Lock)).await
+        self.propose_admin(request.request_id, request.lock.map(Kind::Lock)).await
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        self.admin(request.request_id, request.unlock.map(Kind::Unlock)).await
+        self.propose_admin(request.request_id, request.unlock.map(Kind::Unlock)).await
     }
 
     async fn change_replicas(
@@ -253,66 +275,79 @@ impl ShardCtrlerService for ControllerHandler {
         request: Request<ChangeReplicasRequest>,
     ) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.refusal(request.change.as_ref(), admission::harm) {
+        if let Some(refusal) = self.check_admission(request.change.as_ref(), admission::check_change_replicas)
+        {
             return Ok(refusal);
         }
-        self.admin(request.request_id, request.change.map(Kind::ChangeReplicas)).await
+        self.propose_admin(request.request_id, request.change.map(Kind::ChangeReplicas)).await
     }
 
-    async fn placed(&self, request: Request<PlacedRequest>) -> Result<Response<AdminResponse>, Status> {
-        self.admin(0, request.into_inner().placed.map(Kind::Placed)).await
+    async fn finish_replica_change(
+        &self,
+        request: Request<FinishReplicaChangeRequest>,
+    ) -> Result<Response<AdminResponse>, Status> {
+        self.propose_admin(0, request.into_inner().finish.map(Kind::FinishReplicaChange)).await
     }
 
     async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<AdminResponse>, Status> {
         let request = request.into_inner();
-        if let Some(refusal) = self.refusal(request.drain.as_ref(), admission::cannot_drain) {
+        if let Some(refusal) = self.check_admission(request.drain.as_ref(), admission::check_drain) {
             return Ok(refusal);
         }
-        self.admin(request.request_id, request.drain.map(Kind::Drain)).await
+        self.propose_admin(request.request_id, request.drain.map(Kind::Drain)).await
     }
 
     async fn transfer_leader(
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<AdminResponse>, Status> {
-        let Some(group) = self.leading() else {
-            return Ok(Response::new(AdminResponse { leader: Some(self.leader()), response: None }));
+        let Some(group) = self.leader_replica() else {
+            return Ok(Response::new(AdminResponse { leader: Some(self.leader_hint()), response: None }));
         };
-        let response = leader_transfer::by_request(&self.scheduler, &group, request.get_ref()).await;
+        let response = leader_transfer::handle_request(&self.scheduler, &group, request.get_ref()).await;
         Ok(Response::new(AdminResponse { leader: None, response: Some(response) }))
     }
 
-    async fn hand_over(
+    async fn transfer_local_leader(
         &self,
-        request: Request<HandOverRequest>,
-    ) -> Result<Response<HandOverResponse>, Status> {
-        Ok(Response::new(leader_transfer::hand_over(&self.replicas, request.get_ref()).await))
+        request: Request<TransferLocalLeaderRequest>,
+    ) -> Result<Response<TransferLocalLeaderResponse>, Status> {
+        Ok(Response::new(leader_transfer::transfer_local_leader(&self.replicas, request.get_ref()).await))
     }
 
-    async fn beat(&self, request: Request<BeatRequest>) -> Result<Response<BeatResponse>, Status> {
-        if self.leading().is_none() {
-            return Ok(Response::new(BeatResponse { leader: Some(self.leader()) }));
+    async fn node_heartbeat(
+        &self,
+        request: Request<NodeHeartbeatRequest>,
+    ) -> Result<Response<NodeHeartbeatResponse>, Status> {
+        if self.leader_replica().is_none() {
+            return Ok(Response::new(NodeHeartbeatResponse { leader: Some(self.leader_hint()) }));
         }
-        let beat =
-            request.into_inner().beat.ok_or_else(|| Status::invalid_argument("the beat is missing"))?;
+        let heartbeat =
+            request.into_inner().heartbeat.ok_or_else(|| Status::invalid_argument("the beat is missing"))?;
         // Only nodes of the directory: what is remembered must be bounded.
-        let known = self.topology.now();
-        if known.directory.node(beat.node).is_some_and(|record| record.disk == beat.disk) {
-            self.scheduler.liveness.note(beat);
+        let cached = self.topology.current();
+        if cached.registry.node(heartbeat.node).is_some_and(|record| record.disk == heartbeat.disk) {
+            self.scheduler.liveness.record_heartbeat(heartbeat);
         }
-        Ok(Response::new(BeatResponse { leader: None }))
+        Ok(Response::new(NodeHeartbeatResponse { leader: None }))
     }
 
-    async fn get_care(&self, _: Request<GetCareRequest>) -> Result<Response<GetCareResponse>, Status> {
-        let response = match self.leading() {
+    async fn get_scheduler_status(
+        &self,
+        _: Request<GetSchedulerStatusRequest>,
+    ) -> Result<Response<GetSchedulerStatusResponse>, Status> {
+        let response = match self.leader_replica() {
             Some(group) => self.scheduler.status(&group),
-            None => GetCareResponse { leader: Some(self.leader()), ..GetCareResponse::default() },
+            None => GetSchedulerStatusResponse {
+                leader: Some(self.leader_hint()),
+                ..GetSchedulerStatusResponse::default()
+            },
         };
         Ok(Response::new(response))
     }
 
     async fn query(&self, request: Request<QueryRequest>) -> Result<Response<QueryResponse>, Status> {
-        self.answer(request.get_ref()).await.map(Response::new)
+        self.handle_query(request.get_ref()).await.map(Response::new)
     }
 
     type WatchConfigStream = Pin<Box<dyn Stream<Item = Result<WatchConfigResponse, Status>> + Send>>;
@@ -321,24 +356,24 @@ impl ShardCtrlerService for ControllerHandler {
         &self,
         request: Request<WatchConfigRequest>,
     ) -> Result<Response<Self::WatchConfigStream>, Status> {
-        let has = request.into_inner();
-        let known = self.topology.watch();
-        let stop = self.replicas.stopping().clone();
-        let updates = stream::unfold((known, has), move |(mut known, has)| {
+        let position = request.into_inner();
+        let topology_rx = self.topology.watch();
+        let stop = self.replicas.shutdown_token().clone();
+        let updates = stream::unfold((topology_rx, position), move |(mut topology_rx, position)| {
             let stop = stop.clone();
             async move {
-                let news = async {
-                    let news = known.wait_for(|known| {
-                        known.config.num > has.config || known.directory.revision > has.revision
+                let next_update = async {
+                    let changed = topology_rx.wait_for(|cached| {
+                        cached.config.num > position.config || cached.registry.revision > position.revision
                     });
-                    let news = news.await.ok()?;
-                    Some(update(&has, &news.config, &news.directory))
+                    let changed = changed.await.ok()?;
+                    Some(watch_update(&position, &changed.config, &changed.registry))
                 };
-                let (update, has) = tokio::select! {
+                let (update, position) = tokio::select! {
                     () = stop.cancelled() => return None,
-                    news = news => news?,
+                    next_update = next_update => next_update?,
                 };
-                Some((Ok(update), (known, has)))
+                Some((Ok(update), (topology_rx, position)))
             }
         });
         Ok(Response::new(Box::pin(updates)))
@@ -349,7 +384,7 @@ impl ShardCtrlerService for ControllerHandler {
             cluster: self.identity.cluster.to_string(),
             node: self.identity.node.get(),
             role: "none".to_owned(),
-            leader: Some(self.leader()),
+            leader: Some(self.leader_hint()),
             ..GetStatusResponse::default()
         };
         if let Some(group) = self.replicas.controller() {
@@ -358,8 +393,8 @@ impl ShardCtrlerService for ControllerHandler {
             (response.term, response.applied) = (raft.progress.term, raft.progress.applied.unwrap_or(0));
             response.committed = raft.progress.committed.unwrap_or(0);
             response.last_log = raft.last_log.unwrap_or(0);
-            if let Ok(Answer::Status(numbers)) = group.read_local(Query::Status) {
-                let ControllerStatus { config, config_oldest, revision, groups, nodes, locks } = numbers;
+            if let Ok(QueryResult::Status(status)) = group.read_local(Query::Status) {
+                let ControllerStatus { config, config_oldest, revision, groups, nodes, locks } = status;
                 (response.config, response.config_oldest, response.revision) =
                     (config, config_oldest, revision);
                 (response.groups, response.nodes, response.locks) = (groups, nodes, locks);
@@ -369,16 +404,16 @@ impl ShardCtrlerService for ControllerHandler {
     }
 }
 
-fn update(
-    has: &WatchConfigRequest,
+fn watch_update(
+    position: &WatchConfigRequest,
     config: &ShardConfig,
-    directory: &Directory,
+    registry: &Registry,
 ) -> (WatchConfigResponse, WatchConfigRequest) {
-    let newer_config = (config.num > has.config || has.revision == 0).then(|| config.clone());
-    let newer_directory = (directory.revision > has.revision).then(|| directory.clone());
-    let has = WatchConfigRequest {
-        config: has.config.max(config.num),
-        revision: has.revision.max(directory.revision),
+    let newer_config = (config.num > position.config || position.revision == 0).then(|| config.clone());
+    let newer_registry = (registry.revision > position.revision).then(|| registry.clone());
+    let position = WatchConfigRequest {
+        config: position.config.max(config.num),
+        revision: position.revision.max(registry.revision),
     };
-    (WatchConfigResponse { config: newer_config, directory: newer_directory }, has)
+    (WatchConfigResponse { config: newer_config, registry: newer_registry }, position)
 }

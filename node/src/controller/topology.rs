@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use flotilla_proto::ctrl_v1::{Directory, ShardConfig, WatchConfigResponse};
+use flotilla_proto::ctrl_v1::{Registry, ShardConfig, WatchConfigResponse};
 use flotilla_raft_store::{Disk, OpenMode, blocking};
 use flotilla_types::NodeId;
 use parking_lot::Mutex;
@@ -26,23 +26,23 @@ pub struct TopologySnapshot {
     /// The latest configuration; number 0 and no shards: none known.
     pub config: Arc<ShardConfig>,
     /// The directory; revision 0: none known.
-    pub directory: Arc<Directory>,
+    pub registry: Arc<Registry>,
 }
 
 impl TopologySnapshot {
     /// Where a node is reached.
     pub fn address(&self, node: NodeId) -> Option<&str> {
-        self.directory.node(node.get()).map(|record| record.address.as_str())
+        self.registry.node(node.get()).map(|record| record.address.as_str())
     }
 }
 
 /// Shared knowledge; cheap to clone.
 #[derive(Clone)]
 pub struct Topology {
-    known: Arc<watch::Sender<TopologySnapshot>>,
-    first_hand: Arc<AtomicBool>,
+    sender: Arc<watch::Sender<TopologySnapshot>>,
+    has_local_source: Arc<AtomicBool>,
     disk: Arc<dyn Disk>,
-    saving: Arc<Mutex<()>>,
+    save_lock: Arc<Mutex<()>>,
     file: PathBuf,
 }
 
@@ -56,58 +56,58 @@ impl Topology {
     /// Reads what was known when the node stopped. A file that does not decode is forgotten: it is only a memory.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, NodeError> {
         let file = dir.join("topology");
-        let known = match disk.files().read(&file) {
+        let cached = match disk.files().read(&file) {
             Ok(bytes) => decode(bytes.into()).unwrap_or_default(),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => TopologySnapshot::default(),
-            Err(source) => return Err(NodeError::File { what: "read", path: file, source }),
+            Err(source) => return Err(NodeError::File { operation: "read", path: file, source }),
         };
         Ok(Self {
-            known: Arc::new(watch::Sender::new(known)),
-            first_hand: Arc::default(),
-            saving: Arc::default(),
+            sender: Arc::new(watch::Sender::new(cached)),
+            has_local_source: Arc::default(),
+            save_lock: Arc::default(),
             disk,
             file,
         })
     }
 
     /// What is known now.
-    pub fn now(&self) -> TopologySnapshot {
-        self.known.borrow().clone()
+    pub fn current(&self) -> TopologySnapshot {
+        self.sender.borrow().clone()
     }
 
     /// Returns the number of shards in the cluster, or 0 if it is not known yet.
     pub fn shard_count(&self) -> u32 {
-        self.known.borrow().directory.shards
+        self.sender.borrow().registry.shards
     }
 
     /// Follows what is known.
     pub fn watch(&self) -> watch::Receiver<TopologySnapshot> {
-        self.known.subscribe()
+        self.sender.subscribe()
     }
 
     /// Whether a replica of the controller that hears its leader tells everything here, at once.
-    pub fn is_first_hand(&self) -> bool {
-        self.first_hand.load(Ordering::Relaxed)
+    pub fn has_local_source(&self) -> bool {
+        self.has_local_source.load(Ordering::Relaxed)
     }
 
     /// Says so.
-    pub fn set_first_hand(&self, first_hand: bool) {
-        self.first_hand.store(first_hand, Ordering::Relaxed);
+    pub fn set_local_source(&self, has_local_source: bool) {
+        self.has_local_source.store(has_local_source, Ordering::Relaxed);
     }
 
     /// Takes in what somebody said, if it is newer.
-    pub fn learn(&self, config: Option<ShardConfig>, directory: Option<Directory>) {
-        let changed = self.known.send_if_modified(|known| {
-            let config = config.filter(|new| newer_config(&known.config, new));
-            let directory = directory.filter(|new| new.revision > known.directory.revision);
-            let news = config.is_some() || directory.is_some();
+    pub fn update(&self, config: Option<ShardConfig>, registry: Option<Registry>) {
+        let changed = self.sender.send_if_modified(|cached| {
+            let config = config.filter(|new| is_newer_config(&cached.config, new));
+            let registry = registry.filter(|new| new.revision > cached.registry.revision);
+            let is_newer = config.is_some() || registry.is_some();
             if let Some(config) = config {
-                known.config = Arc::new(config);
+                cached.config = Arc::new(config);
             }
-            if let Some(directory) = directory {
-                known.directory = Arc::new(directory);
+            if let Some(registry) = registry {
+                cached.registry = Arc::new(registry);
             }
-            news
+            is_newer
         });
         if changed && let Err(error) = blocking(|| self.save()) {
             warn!(file = %self.file.display(), %error, "topology not saved");
@@ -116,11 +116,11 @@ impl Topology {
 
     fn save(&self) -> std::io::Result<()> {
         // One at a time: there is one temporary file, and what is saved last is to be the newest.
-        let _alone = self.saving.lock();
-        let known = self.now();
+        let _guard = self.save_lock.lock();
+        let cached = self.current();
         let message = WatchConfigResponse {
-            config: Some((*known.config).clone()),
-            directory: Some((*known.directory).clone()),
+            config: Some((*cached.config).clone()),
+            registry: Some((*cached.registry).clone()),
         };
         let temporary = self.file.with_extension("new");
         let files = self.disk.files();
@@ -130,8 +130,8 @@ impl Topology {
 }
 
 // Configuration 0 is real news too: it says how many shards there are.
-fn newer_config(known: &ShardConfig, new: &ShardConfig) -> bool {
-    new.num > known.num || (known.shards.is_empty() && !new.shards.is_empty())
+fn is_newer_config(cached: &ShardConfig, new: &ShardConfig) -> bool {
+    new.num > cached.num || (cached.shards.is_empty() && !new.shards.is_empty())
 }
 
 const CRC_BYTES: usize = 4;
@@ -145,11 +145,11 @@ pub fn encode(message: &WatchConfigResponse) -> Vec<u8> {
 /// What a file says; none: it is not as it was written.
 pub fn decode(bytes: Bytes) -> Option<TopologySnapshot> {
     let (crc, body) = bytes.split_first_chunk::<CRC_BYTES>()?;
-    let whole = u32::from_le_bytes(*crc) == crc32c::crc32c(body);
-    let message = whole.then(|| WatchConfigResponse::decode(bytes.slice(CRC_BYTES..)).ok())??;
+    let is_intact = u32::from_le_bytes(*crc) == crc32c::crc32c(body);
+    let message = is_intact.then(|| WatchConfigResponse::decode(bytes.slice(CRC_BYTES..)).ok())??;
     Some(TopologySnapshot {
         config: Arc::new(message.config.unwrap_or_default()),
-        directory: Arc::new(message.directory.unwrap_or_default()),
+        registry: Arc::new(message.registry.unwrap_or_default()),
     })
 }
 
@@ -160,22 +160,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn knowledge_only_grows_and_survives_a_restart() {
+    fn cache_is_monotonic_persistent_and_checksummed() {
         let dir = std::env::temp_dir().join(format!("flotilla-topology-{}", std::process::id()));
         std::fs::create_dir_all(&dir).expect("temporary directory");
         let disk: Arc<dyn Disk> = Arc::new(RocksDisk::new(&RocksOptions::default()));
         let topology = Topology::open(disk.clone(), &dir).expect("opens");
-        topology.learn(Some(ShardConfig { num: 3, shards: vec![1, 2] }), None);
-        topology.learn(Some(ShardConfig { num: 2, shards: vec![9, 9] }), None);
-        topology.learn(None, Some(Directory { revision: 4, ..Directory::default() }));
-        let known = || Topology::open(disk.clone(), &dir).expect("opens").now();
-        assert_eq!((known().config.num, known().directory.revision), (3, 4));
-        let whole = std::fs::read(dir.join("topology")).expect("there");
-        for byte in 0..whole.len() {
-            let mut bad = whole.clone();
+        topology.update(Some(ShardConfig { num: 3, shards: vec![1, 2] }), None);
+        topology.update(Some(ShardConfig { num: 2, shards: vec![9, 9] }), None);
+        topology.update(None, Some(Registry { revision: 4, ..Registry::default() }));
+        let reopened = || Topology::open(disk.clone(), &dir).expect("opens").current();
+        assert_eq!((reopened().config.num, reopened().registry.revision), (3, 4));
+        let intact = std::fs::read(dir.join("topology")).expect("there");
+        for byte in 0..intact.len() {
+            let mut bad = intact.clone();
             bad[byte] ^= 4;
             std::fs::write(dir.join("topology"), bad).expect("damage");
-            assert_eq!((known().config.num, known().directory.revision), (0, 0), "byte {byte}");
+            assert_eq!((reopened().config.num, reopened().registry.revision), (0, 0), "byte {byte}");
         }
         std::fs::remove_dir_all(&dir).expect("own directory");
     }

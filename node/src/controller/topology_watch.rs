@@ -23,12 +23,12 @@ use crate::replica::Replicas;
 /// The pause before the next address is tried: the polling interval when nothing else works.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a local replica may be silent before the node looks whether it still hosts one; and a watch, before it looks who leads.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a remote watch is trusted without a word: a controller cut off from its majority says nothing either.
-const WATCH_MAX: Duration = Duration::from_secs(30);
+const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whom to watch after a watch has ended.
-enum Next {
+enum NextSource {
     Leader,
     Another,
 }
@@ -46,21 +46,21 @@ pub struct TopologyWatcher {
 impl TopologyWatcher {
     /// Runs until the node stops.
     pub async fn run(self) {
-        let mut turn = 0usize;
+        let mut address_index = 0usize;
         loop {
             match self.replicas.controller() {
                 // A replica that hears no leader may be cut off: then others may know more.
                 Some(group) if group.leader().is_some() => {
                     let topology = &self.topology;
-                    topology.set_first_hand(true);
-                    follow_local(&group, topology).await;
-                    topology.set_first_hand(false);
+                    topology.set_local_source(true);
+                    watch_local_replica(&group, topology).await;
+                    topology.set_local_source(false);
                 }
-                _ => match self.follow_remote(turn).await {
+                _ => match self.watch_remote(address_index).await {
                     // It is the first of the addresses.
-                    Next::Leader => turn = 0,
-                    Next::Another => {
-                        turn = turn.wrapping_add(1);
+                    NextSource::Leader => address_index = 0,
+                    NextSource::Another => {
+                        address_index = address_index.wrapping_add(1);
                         sleep(RETRY_INTERVAL).await;
                     }
                 },
@@ -68,39 +68,41 @@ impl TopologyWatcher {
         }
     }
 
-    async fn follow_remote(&self, turn: usize) -> Next {
-        let own = &self.address;
+    async fn watch_remote(&self, address_index: usize) -> NextSource {
+        let own_address = &self.address;
         let addresses: Vec<_> =
-            self.controller.addresses().into_iter().filter(|address| address != own).collect();
-        let Some(address) = addresses.get(turn % addresses.len().max(1)) else { return Next::Another };
-        let known = self.topology.now();
-        let request = WatchConfigRequest { config: known.config.num, revision: known.directory.revision };
+            self.controller.addresses().into_iter().filter(|address| address != own_address).collect();
+        let Some(address) = addresses.get(address_index % addresses.len().max(1)) else {
+            return NextSource::Another;
+        };
+        let cached = self.topology.current();
+        let request = WatchConfigRequest { config: cached.config.num, revision: cached.registry.revision };
         let mut updates = match self.controller.watch_at(address, request).await {
             Ok(updates) => updates,
             Err(status) => {
                 debug!(address, message = status.message(), "watch not opened");
-                return Next::Another;
+                return NextSource::Another;
             }
         };
         loop {
             // Nodes that all start at once would otherwise watch each other in a ring, and none of them its own replica.
             let update = tokio::select! {
-                () = self.led_here() => return Next::Another,
-                () = self.led_elsewhere(address) => return Next::Leader,
-                update = timeout(WATCH_MAX, updates.message()) => update,
+                () = self.wait_for_local_source() => return NextSource::Another,
+                () = self.wait_for_other_leader(address) => return NextSource::Leader,
+                update = timeout(WATCH_IDLE_TIMEOUT, updates.message()) => update,
             };
-            let Ok(Ok(Some(update))) = update else { return Next::Another };
+            let Ok(Ok(Some(update))) = update else { return NextSource::Another };
             if self.faults.fires(failpoint::BROKEN_WATCH) {
-                return Next::Another;
+                return NextSource::Another;
             }
-            self.topology.learn(update.config, update.directory);
+            self.topology.update(update.config, update.registry);
         }
     }
 
     // Resolves when a third node takes this one's beats, and so leads the controller.
-    async fn led_elsewhere(&self, watched: &str) {
+    async fn wait_for_other_leader(&self, watched: &str) {
         loop {
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
             if self.controller.leader().is_some_and(|leader| leader != watched && leader != self.address) {
                 return;
             }
@@ -109,28 +111,28 @@ impl TopologyWatcher {
 
     // Resolves when this node hosts a controller replica that leads, or has heard its leader lately. (That a leader has
     // fallen silent changes nothing that could be watched, so it is looked at.)
-    async fn led_here(&self) {
+    async fn wait_for_local_source(&self) {
         while self.replicas.controller().is_none_or(|group| group.leader().is_none()) {
             sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
-async fn follow_local(group: &Group<ShardCtrler>, topology: &Topology) {
+async fn watch_local_replica(group: &Group<ShardCtrler>, topology: &Topology) {
     let mut progress = group.watch();
     loop {
         progress.mark_unchanged();
         let machine = group.machine();
-        if machine.is_born() {
-            let known = topology.now();
-            let directory = machine.directory();
-            let newer =
-                machine.latest().num > known.config.num || directory.revision > known.directory.revision;
+        if machine.is_bootstrapped() {
+            let cached = topology.current();
+            let registry = machine.registry();
+            let newer = machine.latest_config().num > cached.config.num
+                || registry.revision > cached.registry.revision;
             if newer {
-                topology.learn(Some((**machine.latest()).clone()), Some((**directory).clone()));
+                topology.update(Some((**machine.latest_config()).clone()), Some((**registry).clone()));
             }
         }
-        let changed = timeout_at(group.store().moment_in(LOOK_INTERVAL), progress.changed()).await;
+        let changed = timeout_at(group.store().aligned_deadline(POLL_INTERVAL), progress.changed()).await;
         if matches!(changed, Ok(Err(_))) || group.leader().is_none() {
             return;
         }

@@ -17,7 +17,7 @@ use super::reply::{invalid, timed_out, wrong_leader};
 use super::test_hooks::TestHooks;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
-use crate::scheduler::load::Loads;
+use crate::scheduler::load::LoadTracker;
 use crate::shard_move::{Cutovers, WriteThrottle};
 
 /// The timeout of a request that does not set one.
@@ -27,19 +27,19 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// Executes clients' commands on this node's replicas. Cheap to clone.
 #[derive(Clone)]
-pub struct Commands {
+pub struct CommandRouter {
     node: NodeId,
     replicas: Replicas,
     topology: Topology,
     parked: ParkedRequests,
-    pub(super) loads: Loads,
+    pub(super) loads: LoadTracker,
     pub(super) throttle: WriteThrottle,
     pub(super) cutovers: Cutovers,
     pub(super) hooks: TestHooks,
 }
 
 /// A valid command whose group has a replica on this node.
-pub(super) struct Routed {
+pub(super) struct RoutedCommand {
     /// Identifies the command on its stream.
     pub tag: u64,
     pub group: Group<ShardKv>,
@@ -55,7 +55,7 @@ pub(super) struct Routed {
     pub version_before: Option<u64>,
 }
 
-impl Routed {
+impl RoutedCommand {
     pub fn gid(&self) -> GroupId {
         self.group.id().gid
     }
@@ -70,12 +70,12 @@ impl Routed {
     }
 }
 
-impl Commands {
+impl CommandRouter {
     pub fn new(
         node: NodeId,
         replicas: Replicas,
         topology: Topology,
-        loads: Loads,
+        loads: LoadTracker,
         throttle: WriteThrottle,
         cutovers: Cutovers,
         faults: Failpoints,
@@ -94,7 +94,7 @@ impl Commands {
     }
 
     /// Validates a command, finds its replica and shard, and counts it towards the shard's load.
-    pub(super) fn route(&self, tag: u64, request: CommandRequest) -> Result<Routed, Reply> {
+    pub(super) fn route(&self, tag: u64, request: CommandRequest) -> Result<RoutedCommand, Reply> {
         let consistency = request.consistency();
         let CommandRequest { gid, id, op, timeout_ms, .. } = request;
         let gid = GroupId(gid);
@@ -110,22 +110,32 @@ impl Commands {
             shards => shard_of_key(key, shards),
         };
         let (deadline, reply, version_before) = (deadline(timeout_ms), None, None);
-        let routed =
-            Routed { tag, group, shard, id, op, consistency, timeout_ms, deadline, reply, version_before };
-        self.loads.count(shard, routed.is_write());
+        let routed = RoutedCommand {
+            tag,
+            group,
+            shard,
+            id,
+            op,
+            consistency,
+            timeout_ms,
+            deadline,
+            reply,
+            version_before,
+        };
+        self.loads.record_op(shard, routed.is_write());
         Ok(routed)
     }
 
     /// Executes a routed command on its own, until it has a final reply or its deadline passes.
-    pub(super) async fn execute(&self, routed: &mut Routed) -> Reply {
+    pub(super) async fn execute(&self, routed: &mut RoutedCommand) -> Reply {
         let gid = routed.gid();
-        let reply = timeout_at(routed.deadline, self.attempts(routed)).await;
-        self.hooks.replied(reply.unwrap_or_else(|_| timed_out(gid)))
+        let reply = timeout_at(routed.deadline, self.execute_with_retry(routed)).await;
+        self.hooks.on_reply(reply.unwrap_or_else(|_| timed_out(gid)))
     }
 
     /// Returns the local replica of a group, or the redirect for a client that asked the wrong node.
     pub(super) fn group(&self, gid: GroupId) -> Result<Group<ShardKv>, Reply> {
-        self.replicas.shards(gid).ok_or_else(|| self.not_hosted(gid))
+        self.replicas.shard_group(gid).ok_or_else(|| self.not_hosted(gid))
     }
 
     fn not_hosted(&self, gid: GroupId) -> Reply {
@@ -136,9 +146,9 @@ impl Commands {
         Reply { gid: gid.get(), ..Reply::refused(Code::WrongLeader, message) }
     }
 
-    async fn attempts(&self, routed: &mut Routed) -> Reply {
-        let (gid, shard, writes) = (routed.gid(), routed.shard, routed.is_write());
-        if writes {
+    async fn execute_with_retry(&self, routed: &mut RoutedCommand) -> Reply {
+        let (gid, shard, is_write) = (routed.gid(), routed.shard, routed.is_write());
+        if is_write {
             self.throttle.wait(gid, shard, routed.deadline).await;
         }
         let mut state = ParkState::default();
@@ -154,11 +164,11 @@ impl Commands {
             }
             let group = &routed.group;
             let retry = match reply.code() {
-                Code::WrongLeader => match group.successor() {
+                Code::WrongLeader => match group.pending_leader() {
                     Some(next) => return wrong_leader(gid, Some(next)),
-                    None => self.parked.leader_changed(group, &mut state).await,
+                    None => self.parked.wait_for_leader(group, &mut state).await,
                 },
-                _ => self.parked.arrived(group, shard, &self.cutovers, writes, &mut state).await,
+                _ => self.parked.wait_for_shard(group, shard, &self.cutovers, is_write, &mut state).await,
             };
             if !retry {
                 return reply;
@@ -174,8 +184,8 @@ pub(super) fn is_transient(reply: &Reply) -> bool {
 
 /// Returns the deadline of a request that arrives now. A `timeout_ms` of 0 selects the default.
 pub(super) fn deadline(timeout_ms: u32) -> Instant {
-    let asked = Duration::from_millis(timeout_ms.into());
-    Instant::now() + if asked.is_zero() { TIMEOUT_DEFAULT } else { asked.min(TIMEOUT_MAX) }
+    let requested = Duration::from_millis(timeout_ms.into());
+    Instant::now() + if requested.is_zero() { TIMEOUT_DEFAULT } else { requested.min(TIMEOUT_MAX) }
 }
 
 /// Returns the key that decides an operation's shard. For a batch it is the first operation's key.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::kv_v1::ShardPhase;
-use flotilla_raft_store::{Group, Progress, Role};
+use flotilla_raft_store::{Group, RaftState, Role};
 use flotilla_shardkv::{Action, ShardKv};
 use flotilla_types::ShardId;
 use tokio::sync::{Semaphore, watch};
@@ -18,9 +18,9 @@ use tokio::time::timeout;
 use crate::shard_move::Cutovers;
 
 /// How long a request waits for a shard that is about to arrive.
-const ARRIVAL_MAX: Duration = Duration::from_secs(1);
+const CUTOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request waits for a leadership that is changing hands.
-const ELECTION_MAX: Duration = Duration::from_millis(900);
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(900);
 /// The most requests that wait so, on this node.
 const PARKED_MAX: usize = 4096;
 
@@ -31,9 +31,9 @@ pub struct ParkedRequests(Arc<Semaphore>);
 /// What one request saw when it was refused last.
 #[derive(Default)]
 pub struct ParkState {
-    progress: Option<Progress>,
-    arrived: bool,
-    followed: bool,
+    progress: Option<RaftState>,
+    retried_after_arrival: bool,
+    queued_behind_cutover: bool,
 }
 
 impl Default for ParkedRequests {
@@ -45,47 +45,50 @@ impl Default for ParkedRequests {
 impl ParkedRequests {
     /// For a request that was refused because another replica leads. While the leadership changes hands, which takes milliseconds, or a
     /// dead leader is being replaced: waits until something is known of a new one. False: nothing changed, or nobody may wait here.
-    pub async fn leader_changed(&self, group: &Group<ShardKv>, seen: &mut ParkState) -> bool {
-        self.changed(group.watch(), || group.misses_its_leader(), seen).await
+    pub async fn wait_for_leader(&self, group: &Group<ShardKv>, state: &mut ParkState) -> bool {
+        self.wait_for_raft_change(group.watch(), || group.is_leader_silent(), state).await
     }
 
-    async fn changed(
+    async fn wait_for_raft_change(
         &self,
-        mut progress: watch::Receiver<Progress>,
-        misses_its_leader: impl Fn() -> bool,
-        seen: &mut ParkState,
+        mut progress: watch::Receiver<RaftState>,
+        is_leader_missing: impl Fn() -> bool,
+        state: &mut ParkState,
     ) -> bool {
-        let now = progress.borrow_and_update().clone();
-        if !is_between_leaders(&now) && !misses_its_leader() {
+        let current = progress.borrow_and_update().clone();
+        if !is_between_leaders(&current) && !is_leader_missing() {
             return false;
         }
-        if seen.progress.as_ref() != Some(&now) {
-            seen.progress = Some(now);
+        if state.progress.as_ref() != Some(&current) {
+            state.progress = Some(current);
             return true;
         }
-        let Ok(_place) = self.0.try_acquire() else { return false };
-        timeout(ELECTION_MAX, progress.changed()).await.is_ok_and(|changed| changed.is_ok())
+        let Ok(_permit) = self.0.try_acquire() else { return false };
+        timeout(ELECTION_TIMEOUT, progress.changed()).await.is_ok_and(|changed| changed.is_ok())
     }
 
     /// For a request that was refused because the shard is not served here: waits until it has arrived, if it is about to. False: it is
-    /// not, or there is no room to wait, or it took too long. One that `writes` goes as soon as it can follow the shard's last piece into
+    /// not, or there is no room to wait, or it took too long. One that `is_write` goes as soon as it can follow the shard's last piece into
     /// the log; if that came to nothing, it waits like the others.
-    pub async fn arrived(
+    pub async fn wait_for_shard(
         &self,
         group: &Group<ShardKv>,
         shard: ShardId,
         cutovers: &Cutovers,
-        writes: bool,
-        seen: &mut ParkState,
+        is_write: bool,
+        state: &mut ParkState,
     ) -> bool {
         if !is_arriving(group, shard) {
-            return !std::mem::replace(&mut seen.arrived, true) && is_here(group, shard);
+            return !std::mem::replace(&mut state.retried_after_arrival, true)
+                && is_served_locally(group, shard);
         }
-        let Ok(_place) = self.0.try_acquire() else { return false };
-        let follows = writes && !std::mem::replace(&mut seen.followed, true);
+        let Ok(_permit) = self.0.try_acquire() else { return false };
+        let may_queue_behind_cutover = is_write && !std::mem::replace(&mut state.queued_behind_cutover, true);
         let (mut progress, mut cutover) = (group.watch(), cutovers.watch());
         let arrived = async {
-            while is_arriving(group, shard) && !(follows && cutovers.has(group.id().gid, shard)) {
+            while is_arriving(group, shard)
+                && !(may_queue_behind_cutover && cutovers.contains(group.id().gid, shard))
+            {
                 tokio::select! {
                     biased;
                     changed = progress.changed() => if changed.is_err() { return false },
@@ -94,12 +97,12 @@ impl ParkedRequests {
             }
             true
         };
-        timeout(ARRIVAL_MAX, arrived).await.unwrap_or(false)
+        timeout(CUTOVER_TIMEOUT, arrived).await.unwrap_or(false)
     }
 }
 
 /// Whether the leadership is changing hands: this replica hands it over, or stands for election, or waits for one.
-fn is_between_leaders(progress: &Progress) -> bool {
+fn is_between_leaders(progress: &RaftState) -> bool {
     match progress.role {
         Role::Leader | Role::Candidate => true,
         Role::Follower => progress.leader.is_none(),
@@ -113,7 +116,7 @@ fn is_arriving(group: &Group<ShardKv>, shard: ShardId) -> bool {
     group.is_leader() && group.actions().iter().any(sealing)
 }
 
-fn is_here(group: &Group<ShardKv>, shard: ShardId) -> bool {
+fn is_served_locally(group: &Group<ShardKv>, shard: ShardId) -> bool {
     group.is_leader() && matches!(group.machine().phase(shard), ShardPhase::Gcing | ShardPhase::Serving)
 }
 
@@ -127,48 +130,58 @@ mod tests {
 
     use super::*;
 
-    fn progress(role: Role, term: u64, leader: Option<u64>) -> Progress {
+    fn progress(role: Role, term: u64, leader: Option<u64>) -> RaftState {
         let peer = Peer { node: NodeId(9), address: String::new() };
         let leader = leader.map(|leader| (MemberId(leader), peer));
-        Progress { role, term, leader, ..Progress::default() }
+        RaftState { role, term, leader, ..RaftState::default() }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_was_refused_just_before_the_replica_led_does_not_wait() {
-        let (parked, mut seen, began) = (ParkedRequests::default(), ParkState::default(), Instant::now());
+    async fn request_refused_just_before_election_win_retries_at_once() {
+        let (parked, mut state, started) = (ParkedRequests::default(), ParkState::default(), Instant::now());
         let leader = progress(Role::Leader, 4, Some(1));
         let (sender, receiver) = watch::channel(leader.clone());
-        assert!(parked.changed(receiver.clone(), || false, &mut seen).await);
-        assert_eq!(began.elapsed(), Duration::ZERO);
+        assert!(parked.wait_for_raft_change(receiver.clone(), || false, &mut state).await);
+        assert_eq!(started.elapsed(), Duration::ZERO);
         // Refused again: it has not heard of a majority yet.
-        let hear = async {
+        let make_progress = async {
             tokio::time::sleep(Duration::from_millis(3)).await;
-            sender.send_replace(Progress { applied: Some(7), ..leader });
+            sender.send_replace(RaftState { applied: Some(7), ..leader });
         };
-        let (changed, ()) = tokio::join!(parked.changed(receiver.clone(), || false, &mut seen), hear);
+        let (changed, ()) =
+            tokio::join!(parked.wait_for_raft_change(receiver.clone(), || false, &mut state), make_progress);
         assert!(changed);
-        assert_eq!(began.elapsed(), Duration::from_millis(3));
-        assert!(parked.changed(receiver.clone(), || false, &mut seen).await, "it shows more than before");
-        assert!(!parked.changed(receiver, || false, &mut seen).await, "nobody takes over");
-        assert_eq!(began.elapsed(), Duration::from_millis(3) + ELECTION_MAX);
+        assert_eq!(started.elapsed(), Duration::from_millis(3));
+        assert!(
+            parked.wait_for_raft_change(receiver.clone(), || false, &mut state).await,
+            "it shows more than before"
+        );
+        assert!(!parked.wait_for_raft_change(receiver, || false, &mut state).await, "nobody takes over");
+        assert_eq!(started.elapsed(), Duration::from_millis(3) + ELECTION_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_leader_that_is_heard_ends_the_wait() {
-        let (parked, mut seen, began) = (ParkedRequests::default(), ParkState::default(), Instant::now());
+    async fn contact_from_new_leader_unparks_request() {
+        let (parked, mut state, started) = (ParkedRequests::default(), ParkState::default(), Instant::now());
         // Its name is known, and it has not been heard yet.
         let follower = progress(Role::Follower, 5, Some(2));
         let (sender, receiver) = watch::channel(follower.clone());
-        let misses = Cell::new(true);
-        assert!(parked.changed(receiver.clone(), || misses.get(), &mut seen).await);
-        let hear = async {
+        let leader_missing = Cell::new(true);
+        assert!(parked.wait_for_raft_change(receiver.clone(), || leader_missing.get(), &mut state).await);
+        let make_progress = async {
             tokio::time::sleep(Duration::from_millis(3)).await;
-            misses.set(false);
-            sender.send_replace(Progress { applied: Some(7), ..follower });
+            leader_missing.set(false);
+            sender.send_replace(RaftState { applied: Some(7), ..follower });
         };
-        let (changed, ()) = tokio::join!(parked.changed(receiver.clone(), || misses.get(), &mut seen), hear);
+        let (changed, ()) = tokio::join!(
+            parked.wait_for_raft_change(receiver.clone(), || leader_missing.get(), &mut state),
+            make_progress
+        );
         assert!(changed);
-        assert_eq!(began.elapsed(), Duration::from_millis(3));
-        assert!(!parked.changed(receiver, || misses.get(), &mut seen).await, "there is one to ask");
+        assert_eq!(started.elapsed(), Duration::from_millis(3));
+        assert!(
+            !parked.wait_for_raft_change(receiver, || leader_missing.get(), &mut state).await,
+            "there is one to ask"
+        );
     }
 }

@@ -4,15 +4,15 @@ use bytes::Bytes;
 use flotilla_proto::kv_v1::{Code, Command, Consistency, Reply, ScanPage, command};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::{Answer, Query};
+use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{GroupId, ShardId};
 use tokio::time::timeout_at;
 
-use super::commands::{Commands, deadline};
+use super::commands::{CommandRouter, deadline};
 use super::reply::{propose_refusal, read_refusal};
 
 /// A validated request for one page of one shard.
-pub(super) struct Scan {
+pub(super) struct ScanParams {
     pub shard: ShardId,
     /// Inclusive.
     pub start: Bytes,
@@ -22,7 +22,7 @@ pub(super) struct Scan {
     pub keys_only: bool,
 }
 
-impl Commands {
+impl CommandRouter {
     pub(super) async fn get(
         &self,
         group: &Group<ShardKv>,
@@ -31,7 +31,7 @@ impl Commands {
         consistency: Consistency,
     ) -> Reply {
         match read(group, |now_ms| Query::Get { shard, key: key.clone(), now_ms }, consistency).await {
-            Ok(Answer::Reply(reply)) | Err(reply) => reply,
+            Ok(QueryResult::Reply(reply)) | Err(reply) => reply,
             Ok(_) => Reply::refused(Code::NotReady, "the answer is not ready: ask again"),
         }
     }
@@ -39,12 +39,12 @@ impl Commands {
     pub(super) async fn scan(
         &self,
         gid: GroupId,
-        scan: Scan,
+        scan: ScanParams,
         consistency: Consistency,
         timeout_ms: u32,
     ) -> Result<ScanPage, Reply> {
         let group = self.group(gid)?;
-        self.loads.count(scan.shard, false);
+        self.loads.record_op(scan.shard, false);
         let query = |now_ms| Query::Scan {
             shard: scan.shard,
             start: scan.start.clone(),
@@ -54,8 +54,8 @@ impl Commands {
             now_ms,
         };
         match timeout_at(deadline(timeout_ms), read(&group, query, consistency)).await {
-            Ok(Ok(Answer::Page(page))) => Ok(page),
-            Ok(Ok(Answer::Reply(reply)) | Err(reply)) => Err(reply),
+            Ok(Ok(QueryResult::Page(page))) => Ok(page),
+            Ok(Ok(QueryResult::Reply(reply)) | Err(reply)) => Err(reply),
             Ok(Ok(_)) => Err(Reply::refused(Code::NotReady, "the page is not ready: ask again")),
             Err(_) => Err(Reply::refused(Code::Timeout, format!("group {gid} did not answer in time"))),
         }
@@ -68,19 +68,19 @@ async fn read(
     group: &Group<ShardKv>,
     query: impl Fn(u64) -> Query,
     consistency: Consistency,
-) -> Result<Answer, Reply> {
+) -> Result<QueryResult, Reply> {
     let gid = group.id().gid;
     let stale = consistency == Consistency::Stale;
-    let now_ms = if stale { 0 } else { group.stamp().await };
-    let ask = || async {
+    let now_ms = if stale { 0 } else { group.command_timestamp().await };
+    let run_query = || async {
         let answer = if stale { group.read_local(query(now_ms)) } else { group.read(query(now_ms)).await };
         answer.map_err(|error| read_refusal(gid, error))
     };
-    let shard = match ask().await? {
-        Answer::TickFirst(shard) => shard,
+    let shard = match run_query().await? {
+        QueryResult::NeedsTick(shard) => shard,
         answer => return Ok(answer),
     };
     let tick = Command { kind: Some(command::Kind::Tick(command::Tick { shard: shard.get(), now_ms })) };
     group.propose(tick).await.map_err(|error| propose_refusal(gid, error))?;
-    ask().await
+    run_query().await
 }

@@ -1,19 +1,19 @@
 //! Converts the results of proposals and reads into the `Reply` that a client or another group receives.
 
 use flotilla_proto::kv_v1::{Code, Command, Hint, Reply, command};
-use flotilla_raft_store::{Group, Leader, ProposeError, ReadError};
+use flotilla_raft_store::{Group, LeaderInfo, ProposeError, ReadError};
 use flotilla_shardkv::ShardKv;
 use flotilla_shardkv::api::Response;
 use flotilla_types::GroupId;
 
 /// The hint that names a group's leader.
-pub fn leader_hint(gid: GroupId, leader: Option<Leader>) -> Hint {
+pub fn leader_hint(gid: GroupId, leader: Option<LeaderInfo>) -> Hint {
     let (node, address) = leader.map_or((0, String::new()), |(_, peer)| (peer.node.get(), peer.address));
     Hint { gid: gid.get(), node, address }
 }
 
 /// Redirects the client to `leader`.
-pub fn wrong_leader(gid: GroupId, leader: Option<Leader>) -> Reply {
+pub fn wrong_leader(gid: GroupId, leader: Option<LeaderInfo>) -> Reply {
     let message = match &leader {
         Some((_, peer)) => format!("node {} leads group {gid}: ask it", peer.node),
         None => format!("group {gid} has no leader at the moment: ask again"),

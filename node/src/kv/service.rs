@@ -4,14 +4,14 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use flotilla_env::Spawner;
-use flotilla_proto::cursor::Cursor;
+use flotilla_proto::cursor::ScanCursor;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvService;
 use flotilla_proto::kv_v1::{
     Code, CommandBatchRequest, CommandBatchResponse, CommandRequest, CommandResponse, CommandStreamRequest,
     CommandStreamResponse, DeleteShardsDataRequest, DeleteShardsDataResponse, GetDigestRequest,
-    GetDigestResponse, GetLedRequest, GetLedResponse, GetShardsDataRequest, GetShardsDataResponse,
-    GetStatusRequest, GetStatusResponse, Op, Reply, ScanPage, ScanRequest, ScanResponse,
+    GetDigestResponse, GetShardsDataRequest, GetShardsDataResponse, GetStatusRequest, GetStatusResponse,
+    ListLeadersRequest, ListLeadersResponse, Op, Reply, ScanPage, ScanRequest, ScanResponse,
 };
 use flotilla_types::engine::prefix_end;
 use flotilla_types::limits::{BATCH_OPS_MAX, MESSAGE_BYTES_MAX, SCAN_ROWS_MAX};
@@ -22,8 +22,8 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::commands::Commands;
-use super::read::Scan;
+use super::commands::CommandRouter;
+use super::read::ScanParams;
 use crate::replica::Replicas;
 use crate::server::status::NodeStatus;
 use crate::shard_move::MoveSource;
@@ -31,10 +31,10 @@ use crate::shard_move::MoveSource;
 /// Rows of a page when the client does not say.
 const PAGE_ROWS_DEFAULT: usize = 1000;
 /// How many reads of one batch are under way at a time: each may answer the largest value.
-const READS_MAX: usize = 8;
+const CONCURRENT_READS_MAX: usize = 8;
 /// Once their answers have so many bytes, no more is read: a quarter of a message, so that one more value always fits, and what
 /// the others are told.
-const READS_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 4;
+const BATCH_READ_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 4;
 /// The most chunks one `GetShardsData` stream answers.
 const CHUNKS_MAX: u32 = 1024;
 
@@ -43,7 +43,7 @@ pub struct KvHandler {
     pub replicas: Replicas,
     pub status: NodeStatus,
     pub spawner: Spawner,
-    pub commands: Commands,
+    pub commands: CommandRouter,
     /// Serves the requests of groups that pull a shard from this node.
     pub move_source: MoveSource,
     /// The most commands in flight on one stream.
@@ -55,7 +55,7 @@ type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 #[tonic::async_trait]
 impl ShardKvService for KvHandler {
     async fn command(&self, request: Request<CommandRequest>) -> Result<Response<CommandResponse>, Status> {
-        let _in_work = self.replicas.calls().token();
+        let _in_flight = self.replicas.in_flight_calls().token();
         let reply = self.commands.command(request.into_inner()).await;
         Ok(Response::new(CommandResponse { reply: Some(reply) }))
     }
@@ -64,13 +64,13 @@ impl ShardKvService for KvHandler {
         &self,
         request: Request<CommandBatchRequest>,
     ) -> Result<Response<CommandBatchResponse>, Status> {
-        let _in_work = self.replicas.calls().token();
+        let _in_flight = self.replicas.in_flight_calls().token();
         let commands = request.into_inner().commands;
         if commands.len() > BATCH_OPS_MAX {
-            return Err(super::stream::too_many(commands.len()));
+            return Err(super::stream::too_many_commands(commands.len()));
         }
-        let reads = Reads::default();
-        let replies = commands.into_iter().map(|command| self.one_of_many(command, &reads));
+        let budget = ReadBudget::default();
+        let replies = commands.into_iter().map(|command| self.execute_batch_item(command, &budget));
         let replies = futures::future::join_all(replies).await;
         Ok(Response::new(CommandBatchResponse { replies }))
     }
@@ -81,27 +81,27 @@ impl ShardKvService for KvHandler {
         &self,
         request: Request<Streaming<CommandStreamRequest>>,
     ) -> Result<Response<Self::CommandStreamStream>, Status> {
-        let answers = super::stream::serve(
+        let responses = super::stream::serve(
             self.commands.clone(),
             &self.replicas,
             &self.spawner,
             request.into_inner(),
             self.stream_in_flight_max,
         );
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
-        let _in_work = self.replicas.calls().token();
+        let _in_flight = self.replicas.in_flight_calls().token();
         let request = request.into_inner();
-        let response = match scan_of(&request) {
+        let response = match parse_scan(&request) {
             Ok(scan) => {
                 let gid = GroupId(request.gid);
                 let shard = scan.shard;
                 let page = self.commands.scan(gid, scan, request.consistency(), request.timeout_ms).await;
-                page.map_or_else(refusal, |page| page_response(shard, page))
+                page.map_or_else(refusal_response, |page| page_response(shard, page))
             }
-            Err(reply) => refusal(reply),
+            Err(reply) => refusal_response(reply),
         };
         Ok(Response::new(response))
     }
@@ -115,9 +115,9 @@ impl ShardKvService for KvHandler {
         let request = request.into_inner();
         let chunks = request.chunks_max.clamp(1, CHUNKS_MAX) as usize;
         // Each piece says where the next one starts; the stream ends with whatever is not a piece, or the last one.
-        let group = self.replicas.shards(GroupId(request.gid));
+        let group = self.replicas.shard_group(GroupId(request.gid));
         let start = (self.move_source.clone(), group, Some(request));
-        let pieces = stream::unfold(start, |(source, group, request)| async move {
+        let responses = stream::unfold(start, |(source, group, request)| async move {
             let mut request = request?;
             let response = source.get_shards_data(group.clone(), &request).await;
             let next = next_cursor(&response).map(|cursor| {
@@ -126,14 +126,14 @@ impl ShardKvService for KvHandler {
             });
             Some((Ok(response), (source, group, next)))
         });
-        Ok(Response::new(Box::pin(pieces.take(chunks))))
+        Ok(Response::new(Box::pin(responses.take(chunks))))
     }
 
     async fn delete_shards_data(
         &self,
         request: Request<DeleteShardsDataRequest>,
     ) -> Result<Response<DeleteShardsDataResponse>, Status> {
-        let group = self.replicas.shards(GroupId(request.get_ref().gid));
+        let group = self.replicas.shard_group(GroupId(request.get_ref().gid));
         Ok(Response::new(self.move_source.delete_shards_data(group, request.get_ref()).await))
     }
 
@@ -141,11 +141,14 @@ impl ShardKvService for KvHandler {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
-        Ok(Response::new(self.status.node(request.get_ref().gid)))
+        Ok(Response::new(self.status.full_report(request.get_ref().gid)))
     }
 
-    async fn get_led(&self, _: Request<GetLedRequest>) -> Result<Response<GetLedResponse>, Status> {
-        Ok(Response::new(self.status.led()))
+    async fn list_leaders(
+        &self,
+        _: Request<ListLeadersRequest>,
+    ) -> Result<Response<ListLeadersResponse>, Status> {
+        Ok(Response::new(self.status.list_leaders()))
     }
 
     async fn get_digest(
@@ -158,17 +161,17 @@ impl ShardKvService for KvHandler {
 
 impl KvHandler {
     // Writes travel to the log together, and are answered in few bytes. Reads take turns.
-    async fn one_of_many(&self, command: CommandRequest, reads: &Reads) -> Reply {
+    async fn execute_batch_item(&self, command: CommandRequest, budget: &ReadBudget) -> Reply {
         let gid = command.gid;
-        if only_reads(&command) {
-            reads.answer(gid, Box::pin(self.commands.command(command))).await
+        if is_read_only(&command) {
+            budget.execute(gid, Box::pin(self.commands.command(command))).await
         } else {
             self.commands.command(command).await
         }
     }
 }
 
-fn only_reads(command: &CommandRequest) -> bool {
+fn is_read_only(command: &CommandRequest) -> bool {
     let is_get = |op: &Op| matches!(op.kind, Some(OpKind::Get(_)));
     match &command.op {
         Some(Op { kind: Some(OpKind::Batch(batch)) }) => batch.ops.iter().all(is_get),
@@ -177,25 +180,25 @@ fn only_reads(command: &CommandRequest) -> bool {
 }
 
 /// The reads of one batch: a few at a time, and none once their answers fill a message.
-struct Reads {
-    turns: Semaphore,
+struct ReadBudget {
+    permits: Semaphore,
     /// Of the answers so far.
     bytes: AtomicUsize,
 }
 
-impl Default for Reads {
+impl Default for ReadBudget {
     fn default() -> Self {
-        Self { turns: Semaphore::new(READS_MAX), bytes: AtomicUsize::new(0) }
+        Self { permits: Semaphore::new(CONCURRENT_READS_MAX), bytes: AtomicUsize::new(0) }
     }
 }
 
-impl Reads {
-    async fn answer(&self, gid: u64, read: impl Future<Output = Reply>) -> Reply {
-        let _turn = self.turns.acquire().await;
-        if self.bytes.load(Ordering::Relaxed) < READS_BYTES_MAX {
+impl ReadBudget {
+    async fn execute(&self, gid: u64, read: impl Future<Output = Reply>) -> Reply {
+        let _permit = self.permits.acquire().await;
+        if self.bytes.load(Ordering::Relaxed) < BATCH_READ_BYTES_MAX {
             let reply = read.await;
             // Others may have filled the message meanwhile.
-            if self.bytes.fetch_add(reply.encoded_len(), Ordering::Relaxed) < READS_BYTES_MAX {
+            if self.bytes.fetch_add(reply.encoded_len(), Ordering::Relaxed) < BATCH_READ_BYTES_MAX {
                 return reply;
             }
         }
@@ -211,7 +214,7 @@ fn next_cursor(response: &GetShardsDataResponse) -> Option<flotilla_proto::kv_v1
     if chunk.last.is_some() { None } else { chunk.next }
 }
 
-fn scan_of(request: &ScanRequest) -> Result<Scan, Reply> {
+fn parse_scan(request: &ScanRequest) -> Result<ScanParams, Reply> {
     let invalid = |message: String| Reply { gid: request.gid, ..Reply::refused(Code::Invalid, message) };
     let (mut start, end) = if request.prefix.is_empty() {
         (request.start.clone(), request.end.clone())
@@ -221,7 +224,7 @@ fn scan_of(request: &ScanRequest) -> Result<Scan, Reply> {
         return Err(invalid("a scan takes a prefix or a range, not both".to_owned()));
     };
     if !request.cursor.is_empty() {
-        let cursor = Cursor::decode(&request.cursor).map_err(|error| invalid(error.to_string()))?;
+        let cursor = ScanCursor::decode(&request.cursor).map_err(|error| invalid(error.to_string()))?;
         if cursor.shard != request.shard {
             let message =
                 format!("the cursor is of shard {}, the scan of shard {}", cursor.shard, request.shard);
@@ -230,7 +233,7 @@ fn scan_of(request: &ScanRequest) -> Result<Scan, Reply> {
         start = start.max(cursor.key.into());
     }
     let limit = if request.limit == 0 { PAGE_ROWS_DEFAULT } else { request.limit as usize };
-    Ok(Scan {
+    Ok(ScanParams {
         shard: ShardId(request.shard),
         start,
         end,
@@ -239,12 +242,12 @@ fn scan_of(request: &ScanRequest) -> Result<Scan, Reply> {
     })
 }
 
-fn refusal(reply: Reply) -> ScanResponse {
+fn refusal_response(reply: Reply) -> ScanResponse {
     ScanResponse { refusal: Some(reply), ..ScanResponse::default() }
 }
 
 fn page_response(shard: ShardId, page: ScanPage) -> ScanResponse {
-    let cursor = page.next.map(|key| Cursor { shard: shard.get(), key: key.to_vec() }.encode());
+    let cursor = page.next.map(|key| ScanCursor { shard: shard.get(), key: key.to_vec() }.encode());
     match cursor.transpose() {
         Ok(cursor) => ScanResponse {
             refusal: None,
@@ -253,7 +256,7 @@ fn page_response(shard: ShardId, page: ScanPage) -> ScanResponse {
             config: page.config,
             version: page.version,
         },
-        Err(error) => refusal(Reply::refused(Code::Invalid, error.to_string())),
+        Err(error) => refusal_response(Reply::refused(Code::Invalid, error.to_string())),
     }
 }
 
@@ -262,18 +265,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_batch_reads_no_more_than_a_message_holds() {
-        let (reads, begun) = (Reads::default(), AtomicUsize::new(0));
+    async fn batch_reads_stop_at_message_size_limit() {
+        let (budget, started) = (ReadBudget::default(), AtomicUsize::new(0));
         let value = bytes::Bytes::from(vec![0; 1 << 20]);
         let read = || async {
-            begun.fetch_add(1, Ordering::Relaxed);
+            started.fetch_add(1, Ordering::Relaxed);
             tokio::task::yield_now().await;
             Reply { value: Some(value.clone()), ..Reply::ok() }
         };
-        let replies = futures::future::join_all((0..BATCH_OPS_MAX).map(|_| reads.answer(1, read()))).await;
-        assert_eq!(replies.iter().filter(|reply| reply.value.is_some()).count(), READS_BYTES_MAX >> 20);
+        let replies = futures::future::join_all((0..BATCH_OPS_MAX).map(|_| budget.execute(1, read()))).await;
+        assert_eq!(replies.iter().filter(|reply| reply.value.is_some()).count(), BATCH_READ_BYTES_MAX >> 20);
         assert!(CommandBatchResponse { replies }.encoded_len() < MESSAGE_BYTES_MAX);
-        let begun = begun.into_inner();
-        assert!(begun < 2 * READS_MAX, "{begun} values were read");
+        let started = started.into_inner();
+        assert!(started < 2 * CONCURRENT_READS_MAX, "{started} values were read");
     }
 }

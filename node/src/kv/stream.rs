@@ -16,19 +16,19 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::commands::{Commands, Routed};
+use super::commands::{CommandRouter, RoutedCommand};
 use super::reply::invalid;
 use super::write::{BatchOutcome, into_batches};
 use crate::replica::Replicas;
 
 /// Messages waiting for the connection to take them. Full: no new operation is read, so the client is slowed down. Few,
 /// as each may hold the largest value there is.
-const ANSWERS_MAX: usize = 4;
+const RESPONSE_QUEUE_MAX: usize = 4;
 /// About how many bytes of answers one stream may have in work. A thousand reads of the largest value would be more than a
 /// node has; so when answers are large, fewer operations are started at a time.
-const IN_WORK_BYTES: usize = 32 * 1024 * 1024;
+const IN_FLIGHT_BYTES: usize = 32 * 1024 * 1024;
 /// How large an answer is expected to be before the first one is seen.
-const ANSWER_BYTES_FIRST: usize = 4 * 1024 * 1024;
+const INITIAL_REPLY_BYTES: usize = 4 * 1024 * 1024;
 /// The most answers in one message.
 const COALESCE_MAX: usize = 256;
 /// And about how many bytes of values, so that a message stays well below the limit.
@@ -36,42 +36,48 @@ const COALESCE_BYTES: usize = 1024 * 1024;
 
 /// Serves one stream until the client ends it.
 pub fn serve(
-    commands: Commands,
+    commands: CommandRouter,
     replicas: &Replicas,
     spawner: &Spawner,
     requests: Streaming<CommandStreamRequest>,
     in_flight_max: usize,
 ) -> impl Stream<Item = Result<CommandStreamResponse, Status>> + Send + use<> {
-    let (sender, receiver) = mpsc::channel(ANSWERS_MAX);
-    let stop = replicas.stopping().clone();
-    spawner.spawn(replicas.calls().track_future(run(commands, requests, in_flight_max, sender, stop)));
+    let (sender, receiver) = mpsc::channel(RESPONSE_QUEUE_MAX);
+    let stop = replicas.shutdown_token().clone();
+    spawner.spawn(replicas.in_flight_calls().track_future(run(
+        commands,
+        requests,
+        in_flight_max,
+        sender,
+        stop,
+    )));
     tokio_stream::wrappers::ReceiverStream::new(receiver)
 }
 
-type Answers = mpsc::Sender<Result<CommandStreamResponse, Status>>;
+type ResponseSender = mpsc::Sender<Result<CommandStreamResponse, Status>>;
 
 async fn run(
-    commands: Commands,
+    commands: CommandRouter,
     mut requests: Streaming<CommandStreamRequest>,
     in_flight_max: usize,
-    answers: Answers,
+    responses: ResponseSender,
     stop: CancellationToken,
 ) {
-    let mut waiting = VecDeque::new();
+    let mut pending = VecDeque::new();
     let mut in_flight = FuturesUnordered::new();
     // The batches in flight, and the number of writes in them.
     let (mut batches, mut batched) = (FuturesUnordered::<BoxFuture<'_, BatchOutcome>>::new(), 0);
-    let mut window = Window { answer_bytes: ANSWER_BYTES_FIRST, in_flight_max };
+    let mut window = FlowWindow { reply_bytes: INITIAL_REPLY_BYTES, in_flight_max };
     let mut open = true;
     while open || !in_flight.is_empty() || !batches.is_empty() {
         tokio::select! {
-            message = requests.message(), if open && waiting.is_empty() && in_flight.len() + batched < window.room() => match message {
+            message = requests.message(), if open && pending.is_empty() && in_flight.len() + batched < window.capacity() => match message {
                 Ok(Some(message)) if message.commands.len() > BATCH_OPS_MAX => {
                     // If nobody takes the refusal, nobody is there.
-                    let _ = answers.send(Err(too_many(message.commands.len()))).await;
+                    let _ = responses.send(Err(too_many_commands(message.commands.len()))).await;
                     return;
                 }
-                Ok(Some(message)) => waiting.extend(message.commands),
+                Ok(Some(message)) => pending.extend(message.commands),
                 Ok(None) => open = false,
                 // The connection is gone: nobody waits for answers any more.
                 Err(_) => return,
@@ -80,58 +86,58 @@ async fn run(
             () = stop.cancelled(), if open => open = false,
             Some(first) = in_flight.next() => {
                 let replies = coalesce(first, &mut in_flight, &mut window);
-                if !send(&answers, replies).await {
+                if !send(&responses, replies).await {
                     return;
                 }
             }
             Some(BatchOutcome { replies, retries }) = batches.next() => {
                 batched -= replies.len() + retries.len();
-                in_flight.extend(retries.into_iter().map(|routed| answer(&commands, Ok(routed))));
-                replies.iter().for_each(|tagged| window.saw(size(tagged)));
-                if !send(&answers, replies).await {
+                in_flight.extend(retries.into_iter().map(|routed| execute_one(&commands, Ok(routed))));
+                replies.iter().for_each(|tagged| window.observe_reply(reply_size(tagged)));
+                if !send(&responses, replies).await {
                     return;
                 }
             }
         }
-        let room = window.room().saturating_sub(in_flight.len() + batched).min(waiting.len());
-        let routed = waiting.drain(..room).map(|tagged| route(&commands, tagged));
-        let key = |routed: &Result<Routed, _>| commands.batch_key(routed.as_ref().ok()?);
-        for batch in into_batches(routed, key, |single| in_flight.push(answer(&commands, single))) {
-            let batch: Vec<Routed> = batch.into_iter().filter_map(Result::ok).collect();
+        let capacity = window.capacity().saturating_sub(in_flight.len() + batched).min(pending.len());
+        let routed = pending.drain(..capacity).map(|tagged| route(&commands, tagged));
+        let key = |routed: &Result<RoutedCommand, _>| commands.batch_key(routed.as_ref().ok()?);
+        for batch in into_batches(routed, key, |single| in_flight.push(execute_one(&commands, single))) {
+            let batch: Vec<RoutedCommand> = batch.into_iter().filter_map(Result::ok).collect();
             batched += batch.len();
             batches.push(Box::pin(commands.execute_batch(batch)));
         }
     }
 }
 
-pub(super) fn too_many(commands: usize) -> Status {
-    let what = format!("{commands} commands in one message, the limit is {BATCH_OPS_MAX}");
-    Status::invalid_argument(format!("{what}: send several messages"))
+pub(super) fn too_many_commands(commands: usize) -> Status {
+    let message = format!("{commands} commands in one message, the limit is {BATCH_OPS_MAX}");
+    Status::invalid_argument(format!("{message}: send several messages"))
 }
 
 // False: nobody takes them.
-async fn send(answers: &Answers, replies: Vec<TaggedReply>) -> bool {
-    replies.is_empty() || answers.send(Ok(CommandStreamResponse { replies })).await.is_ok()
+async fn send(responses: &ResponseSender, replies: Vec<TaggedReply>) -> bool {
+    replies.is_empty() || responses.send(Ok(CommandStreamResponse { replies })).await.is_ok()
 }
 
 /// How many operations may be in work, from how large their answers were lately.
-struct Window {
+struct FlowWindow {
     /// The largest answer seen lately; smaller ones bring it down by and by.
-    answer_bytes: usize,
+    reply_bytes: usize,
     in_flight_max: usize,
 }
 
-impl Window {
-    fn room(&self) -> usize {
-        (IN_WORK_BYTES / self.answer_bytes).clamp(1, self.in_flight_max)
+impl FlowWindow {
+    fn capacity(&self) -> usize {
+        (IN_FLIGHT_BYTES / self.reply_bytes).clamp(1, self.in_flight_max)
     }
 
-    fn saw(&mut self, bytes: usize) {
-        self.answer_bytes = bytes.max(self.answer_bytes - self.answer_bytes / 4).max(1);
+    fn observe_reply(&mut self, bytes: usize) {
+        self.reply_bytes = bytes.max(self.reply_bytes - self.reply_bytes / 4).max(1);
     }
 }
 
-fn route(commands: &Commands, tagged: TaggedCommand) -> Result<Routed, TaggedReply> {
+fn route(commands: &CommandRouter, tagged: TaggedCommand) -> Result<RoutedCommand, TaggedReply> {
     let TaggedCommand { tag, command } = tagged;
     let request = command.ok_or_else(|| invalid(GroupId(0), "the tagged command is empty"));
     let routed = request.and_then(|request| commands.route(tag, request));
@@ -139,7 +145,10 @@ fn route(commands: &Commands, tagged: TaggedCommand) -> Result<Routed, TaggedRep
 }
 
 #[expect(clippy::manual_async_fn, reason = "an `async fn` would store the command twice")]
-fn answer(commands: &Commands, mut routed: Result<Routed, TaggedReply>) -> impl Future<Output = TaggedReply> {
+fn execute_one(
+    commands: &CommandRouter,
+    mut routed: Result<RoutedCommand, TaggedReply>,
+) -> impl Future<Output = TaggedReply> {
     async move {
         match routed {
             Ok(ref mut routed) => {
@@ -150,7 +159,7 @@ fn answer(commands: &Commands, mut routed: Result<Routed, TaggedReply>) -> impl 
     }
 }
 
-fn size(tagged: &TaggedReply) -> usize {
+fn reply_size(tagged: &TaggedReply) -> usize {
     tagged.reply.as_ref().map_or(0, prost::Message::encoded_len)
 }
 
@@ -158,7 +167,7 @@ fn size(tagged: &TaggedReply) -> usize {
 fn coalesce<F>(
     first: TaggedReply,
     in_flight: &mut FuturesUnordered<F>,
-    window: &mut Window,
+    window: &mut FlowWindow,
 ) -> Vec<TaggedReply>
 where
     F: Future<Output = TaggedReply>,
@@ -166,12 +175,12 @@ where
     let (mut replies, mut bytes) = (Vec::new(), 0);
     let mut next = Some(first);
     while let Some(tagged) = next {
-        let size = size(&tagged);
-        window.saw(size);
+        let size = reply_size(&tagged);
+        window.observe_reply(size);
         bytes += size;
         replies.push(tagged);
-        let room = replies.len() < COALESCE_MAX && bytes < COALESCE_BYTES;
-        next = if room { in_flight.next().now_or_never().flatten() } else { None };
+        let has_capacity = replies.len() < COALESCE_MAX && bytes < COALESCE_BYTES;
+        next = if has_capacity { in_flight.next().now_or_never().flatten() } else { None };
     }
     replies
 }
@@ -182,16 +191,16 @@ mod tests {
     use flotilla_types::limits::VALUE_BYTES_MAX;
 
     #[test]
-    fn large_answers_slow_a_stream_and_small_ones_let_it_run() {
-        let mut window = Window { answer_bytes: ANSWER_BYTES_FIRST, in_flight_max: 4096 };
-        assert_eq!(window.room(), 8);
-        (0..40).for_each(|_| window.saw(60));
-        assert_eq!(window.room(), 4096);
-        window.saw(VALUE_BYTES_MAX);
-        assert_eq!(window.room(), 4);
-        window.saw(2 * IN_WORK_BYTES);
-        assert_eq!(window.room(), 1, "there is always room for one");
-        (0..80).for_each(|_| window.saw(0));
-        assert_eq!(window.room(), 4096);
+    fn window_shrinks_for_large_replies_and_grows_for_small_ones() {
+        let mut window = FlowWindow { reply_bytes: INITIAL_REPLY_BYTES, in_flight_max: 4096 };
+        assert_eq!(window.capacity(), 8);
+        (0..40).for_each(|_| window.observe_reply(60));
+        assert_eq!(window.capacity(), 4096);
+        window.observe_reply(VALUE_BYTES_MAX);
+        assert_eq!(window.capacity(), 4);
+        window.observe_reply(2 * IN_FLIGHT_BYTES);
+        assert_eq!(window.capacity(), 1, "there is always room for one");
+        (0..80).for_each(|_| window.observe_reply(0));
+        assert_eq!(window.capacity(), 4096);
     }
 }

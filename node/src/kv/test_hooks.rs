@@ -2,10 +2,10 @@
 
 use flotilla_env::failpoints::{Failpoints, probe};
 use flotilla_proto::kv_v1::{Code, Reply};
-use flotilla_shardkv::api::{Answer, Query};
+use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{NodeId, Wire, mutants};
 
-use super::commands::{Routed, routing_key};
+use super::commands::{RoutedCommand, routing_key};
 
 #[derive(Clone)]
 pub(super) struct TestHooks {
@@ -14,47 +14,49 @@ pub(super) struct TestHooks {
 }
 
 impl TestHooks {
-    /// Notes the key's version. Under `Bug::DedupAtPropose`, answers a repeated write from memory.
-    pub fn before_propose(&self, write: &mut Routed) {
+    /// Notes the key's version. Under `Mutant::DedupAtPropose`, answers a repeated write from memory.
+    pub fn before_propose(&self, write: &mut RoutedCommand) {
         if write.reply.is_some() {
             return;
         }
-        if let Some(reply) = mutants::recall(self.edge_key(write)) {
+        if let Some(reply) = mutants::cached_reply(self.dedup_key(write)) {
             write.reply = Reply::decode_from(reply.into()).ok();
         }
-        if self.faults.counts() {
-            write.version_before = version(write);
+        if self.faults.is_enabled() {
+            write.version_before = current_version(write);
         }
     }
 
     /// Counts a deduplicated write, which is one whose reply carries no new version.
-    pub fn applied(&self, write: &Routed, reply: &Reply) {
+    pub fn on_applied(&self, write: &RoutedCommand, reply: &Reply) {
         if write.version_before.is_some_and(|before| reply.code() == Code::Ok && reply.version <= before) {
-            self.faults.seen(probe::DEDUP_HIT);
+            self.faults.hit(probe::DEDUP_HIT);
         }
-        mutants::remember(self.edge_key(write), || reply.to_bytes().to_vec());
+        mutants::cache_reply(self.dedup_key(write), || reply.to_bytes().to_vec());
     }
 
     /// Counts a final reply and returns it.
-    pub fn replied(&self, reply: Reply) -> Reply {
+    pub fn on_reply(&self, reply: Reply) -> Reply {
         match reply.code() {
-            Code::WrongGroup => self.faults.seen(probe::WRONG_GROUP_ANSWERED),
-            Code::SessionExpired => self.faults.seen(probe::SESSION_EXPIRED_REFUSED),
+            Code::WrongGroup => self.faults.hit(probe::WRONG_GROUP_RETURNED),
+            Code::SessionExpired => self.faults.hit(probe::SESSION_EXPIRED_REFUSED),
             _ => {}
         }
         reply
     }
 
-    fn edge_key(&self, write: &Routed) -> mutants::EdgeKey {
+    fn dedup_key(&self, write: &RoutedCommand) -> mutants::DedupKey {
         let id = write.id.unwrap_or_default();
         [self.node.get(), id.client, id.lane.into(), id.seq]
     }
 }
 
-fn version(write: &Routed) -> Option<u64> {
+fn current_version(write: &RoutedCommand) -> Option<u64> {
     let key = routing_key(&write.op)?.clone();
     match write.group.read_local(Query::Get { shard: write.shard, key, now_ms: 0 }) {
-        Ok(Answer::Reply(reply)) if matches!(reply.code(), Code::Ok | Code::NoKey) => Some(reply.version),
+        Ok(QueryResult::Reply(reply)) if matches!(reply.code(), Code::Ok | Code::NoKey) => {
+            Some(reply.version)
+        }
         _ => None,
     }
 }

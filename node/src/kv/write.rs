@@ -1,4 +1,4 @@
-//! The write path. [`Commands::write`] proposes a batch of writes, and a single write is a batch of one.
+//! The write path. [`CommandRouter::write`] proposes a batch of writes, and a single write is a batch of one.
 //!
 //! A stream batches the writes that arrive together, so that they share one timer, one slot in the proposal
 //! queue and one response channel. Per write, those cost the leader almost as much as applying it.
@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use flotilla_proto::kv_v1::op::Kind as OpKind;
 use flotilla_proto::kv_v1::{Code, Command, Reply, ShardPhase, TaggedReply, command};
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::{Answer, Query};
+use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::GroupId;
 use tokio::time::{Instant, timeout_at};
 
-use super::commands::{Commands, Routed, is_transient, routing_key};
+use super::commands::{CommandRouter, RoutedCommand, is_transient, routing_key};
 use super::reply::{applied_reply, propose_refusal};
 
 /// Writes may share a batch if they go to the same group and their timeouts are within a factor of two.
@@ -23,18 +23,18 @@ pub(super) struct BatchOutcome {
     /// The final replies.
     pub replies: Vec<TaggedReply>,
     /// The writes that were not applied and must be retried individually, so that they delay no others.
-    pub retries: Vec<Routed>,
+    pub retries: Vec<RoutedCommand>,
 }
 
-impl Commands {
+impl CommandRouter {
     /// Returns the key of the batch that a command may join, or `None` if it must run on its own.
-    pub(super) fn batch_key(&self, routed: &Routed) -> Option<BatchKey> {
+    pub(super) fn batch_key(&self, routed: &RoutedCommand) -> Option<BatchKey> {
         let key = batch_key(routed.gid(), routed.op.kind.as_ref()?, routed.timeout_ms)?;
-        (!self.throttle.holds(routed.gid(), routed.shard)).then_some(key)
+        (!self.throttle.is_throttled(routed.gid(), routed.shard)).then_some(key)
     }
 
     /// Attempts a batch of writes with the same [`BatchKey`] once.
-    pub(super) async fn execute_batch(&self, mut batch: Vec<Routed>) -> BatchOutcome {
+    pub(super) async fn execute_batch(&self, mut batch: Vec<RoutedCommand>) -> BatchOutcome {
         if let Some(deadline) = batch.iter().map(|routed| routed.deadline).max() {
             // After a timeout the proposed writes have no reply, which `take_reply` reports.
             let _ = timeout_at(deadline, self.write(&mut batch)).await;
@@ -47,16 +47,18 @@ impl Commands {
             if retry && Instant::now() < routed.deadline {
                 outcome.retries.push(routed);
             } else {
-                outcome.replies.push(TaggedReply { tag: routed.tag, reply: Some(self.hooks.replied(reply)) });
+                outcome
+                    .replies
+                    .push(TaggedReply { tag: routed.tag, reply: Some(self.hooks.on_reply(reply)) });
             }
         }
         outcome
     }
 
     /// Proposes writes to one group as one proposal, and stores each reply in its write.
-    pub(super) async fn write(&self, writes: &mut [Routed]) {
+    pub(super) async fn write(&self, writes: &mut [RoutedCommand]) {
         let Some(group) = writes.first().map(|routed| routed.group.clone()) else { return };
-        let (gid, now_ms) = (group.id().gid, group.stamp().await);
+        let (gid, now_ms) = (group.id().gid, group.command_timestamp().await);
         let mut commands = Vec::with_capacity(writes.len());
         let machine = group.machine();
         for routed in writes.iter_mut() {
@@ -78,7 +80,7 @@ impl Commands {
             Ok(responses) => {
                 for (routed, response) in proposed.zip(responses) {
                     let reply = applied_reply(gid, Ok(response));
-                    self.hooks.applied(routed, &reply);
+                    self.hooks.on_applied(routed, &reply);
                     routed.reply = Some(reply);
                 }
             }
@@ -93,16 +95,16 @@ impl Commands {
     ///
     /// The write is proposed anyway if the shard's final chunk is already queued, because it will be applied
     /// after that chunk; or if this replica's leadership is uncertain, because its state may be stale.
-    fn cutover_refusal(&self, machine: &ShardKv, routed: &Routed) -> Option<Reply> {
+    fn cutover_refusal(&self, machine: &ShardKv, routed: &RoutedCommand) -> Option<Reply> {
         let (group, shard) = (&routed.group, routed.shard);
         let moving = matches!(machine.phase(shard), ShardPhase::Pulling | ShardPhase::Sealed);
-        if !moving || self.cutovers.has(routed.gid(), shard) {
+        if !moving || self.cutovers.contains(routed.gid(), shard) {
             return None;
         }
-        let leads = group.is_leader() && group.leader().is_some();
-        let key = routing_key(&routed.op).filter(|_| leads)?.clone();
+        let is_leader = group.is_leader() && group.leader().is_some();
+        let key = routing_key(&routed.op).filter(|_| is_leader)?.clone();
         match group.read_local(Query::Get { shard, key, now_ms: 0 }) {
-            Ok(Answer::Reply(reply)) if !reply.is_outcome() => Some(reply),
+            Ok(QueryResult::Reply(reply)) if !reply.is_outcome() => Some(reply),
             _ => None,
         }
     }
@@ -110,12 +112,12 @@ impl Commands {
 
 /// Rejects a write to a frozen group without proposing it. Only the leader does so: a follower may not have
 /// applied the thaw yet, and redirects to the leader as usual.
-fn freeze_refusal(machine: &ShardKv, routed: &Routed, write: &command::Write) -> Option<Reply> {
+fn freeze_refusal(machine: &ShardKv, routed: &RoutedCommand, write: &command::Write) -> Option<Reply> {
     if !machine.is_frozen() || !routed.group.is_leader() {
         return None;
     }
-    match routed.group.read_local(Query::RefusalAhead(write.clone())) {
-        Ok(Answer::Reply(refusal)) => Some(refusal),
+    match routed.group.read_local(Query::PrecheckWrite(write.clone())) {
+        Ok(QueryResult::Reply(refusal)) => Some(refusal),
         _ => None,
     }
 }
@@ -157,13 +159,13 @@ mod tests {
     #[test]
     fn writes_to_one_group_with_similar_timeouts_share_a_batch() {
         let (put, get) = (OpKind::Put(Put::default()), OpKind::Get(Get::default()));
-        let arrived = [(7, &put, 1800), (7, &get, 1800), (7, &put, 1799), (8, &put, 1800), (7, &put, 100)];
+        let requests = [(7, &put, 1800), (7, &get, 1800), (7, &put, 1799), (8, &put, 1800), (7, &put, 100)];
         let key = |index: &usize| {
-            let (gid, op, timeout_ms) = arrived[*index];
+            let (gid, op, timeout_ms) = requests[*index];
             batch_key(GroupId(gid), op, timeout_ms)
         };
         let mut singles = Vec::new();
-        assert_eq!(into_batches(0..arrived.len(), key, |index| singles.push(index)), [[0, 2]]);
+        assert_eq!(into_batches(0..requests.len(), key, |index| singles.push(index)), [[0, 2]]);
         assert_eq!(singles, [1, 4, 3]);
     }
 }

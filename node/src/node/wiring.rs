@@ -12,32 +12,32 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::info;
 
-use super::Fatal;
+use super::FatalErrorSender;
 use crate::cloud_migration::dumper::Dumper;
 use crate::cloud_migration::freeze_service::FreezeHandler;
 use crate::cloud_migration::job_client::JobClient;
-use crate::cloud_migration::jobs::{Jobs, watch_jobs};
-use crate::cloud_migration::metrics::Metrics;
-use crate::cloud_migration::owner::Supervisor;
+use crate::cloud_migration::jobs::{JobCache, watch_jobs};
+use crate::cloud_migration::metrics::MigrationMetrics;
+use crate::cloud_migration::owner::OwnerSupervisor;
 use crate::cloud_migration::rest;
 use crate::cloud_migration::restore::{RestoreHandler, Restorer};
-use crate::cloud_migration::service::{MigrationHandler, PREFLIGHTS_MAX, WorkerStatus};
+use crate::cloud_migration::service::{MigrationHandler, PREFLIGHTS_MAX, WorkerStatusSource};
 use crate::cloud_migration::staging::StagingArea;
-use crate::cloud_migration::worker::Worker;
+use crate::cloud_migration::worker::MigrationWorker;
 use crate::controller::client::ControllerClient;
 use crate::controller::service::ControllerHandler;
 use crate::controller::topology::Topology;
 use crate::controller::topology_watch::TopologyWatcher;
 use crate::controller::{bootstrap, register};
 use crate::error::NodeError;
-use crate::kv::commands::Commands;
+use crate::kv::commands::CommandRouter;
 use crate::kv::service::KvHandler;
 use crate::options::{NodeIdentity, NodeOptions};
 use crate::replica::Replicas;
 use crate::replica::manager::{ExecutorFactory, ReplicaManager};
-use crate::replica::peers::Peers;
-use crate::scheduler::heartbeat::Heartbeat;
-use crate::scheduler::load::{Loads, report_loads};
+use crate::replica::peers::GroupClient;
+use crate::scheduler::heartbeat::HeartbeatSender;
+use crate::scheduler::load::{LoadTracker, report_loads};
 use crate::scheduler::{Scheduler, auto_rebalance};
 use crate::server::http::{self, HttpServer};
 use crate::server::status::NodeStatus;
@@ -55,14 +55,14 @@ pub(super) struct Wiring {
     pub status: NodeStatus,
     topology: Topology,
     controller: ControllerClient,
-    peers: Peers,
+    peers: GroupClient,
     scheduler: Scheduler,
-    loads: Loads,
+    loads: LoadTracker,
     moves: ShardMoves,
-    jobs: Jobs,
+    jobs: JobCache,
     job_client: JobClient,
     staging: StagingArea,
-    migration_metrics: Metrics,
+    migration_metrics: MigrationMetrics,
 }
 
 impl Wiring {
@@ -70,18 +70,21 @@ impl Wiring {
         options: NodeOptions,
         env: Environment,
         store: Arc<Store>,
-        listening: SocketAddr,
+        local_addr: SocketAddr,
     ) -> Result<Self, NodeError> {
-        let address = options.advertise.clone().unwrap_or_else(|| listening.to_string());
+        let address = options.advertise.clone().unwrap_or_else(|| local_addr.to_string());
         let cluster = options.cluster;
         let identity = NodeIdentity { cluster, node: options.node, disk: store.identity().disk, address };
         let replicas = Replicas::default();
         let topology = Topology::open(store.disk().clone(), &options.dir)?;
         let controller = ControllerClient::new(env.clone(), topology.clone(), &options.controllers, cluster);
-        let staging = StagingArea::open(store.disk().clone(), &options.dir).map_err(|source| {
-            NodeError::File { what: "clean the migrations' folder below", path: options.dir.clone(), source }
-        })?;
-        let loads = Loads::default();
+        let staging =
+            StagingArea::open(store.disk().clone(), &options.dir).map_err(|source| NodeError::File {
+                operation: "clean the migrations' folder below",
+                path: options.dir.clone(),
+                source,
+            })?;
+        let loads = LoadTracker::default();
         let move_limits = MoveLimits {
             moves_max: options.settings.moves_max,
             bytes_per_second: options.settings.move_bytes_per_second,
@@ -99,9 +102,9 @@ impl Wiring {
         };
         Ok(Self {
             raft: RaftServer::new(cluster),
-            peers: Peers::new(env.clone(), topology.clone(), cluster),
+            peers: GroupClient::new(env.clone(), topology.clone(), cluster),
             scheduler: Scheduler::new(topology.clone(), controller.clone(), &options.settings),
-            jobs: Jobs::default(),
+            jobs: JobCache::default(),
             job_client: JobClient::new(
                 env.clone(),
                 cluster,
@@ -109,7 +112,7 @@ impl Wiring {
                 topology.clone(),
                 replicas.clone(),
             ),
-            migration_metrics: Metrics::default(),
+            migration_metrics: MigrationMetrics::default(),
             options,
             identity,
             env,
@@ -148,7 +151,7 @@ impl Wiring {
             topology: self.topology.clone(),
             jobs: self.jobs.clone(),
             job_client: self.job_client.clone(),
-            worker_status: WorkerStatus {
+            worker_status: WorkerStatusSource {
                 status: self.status.clone(),
                 moves: self.moves.progress.clone(),
                 metrics: self.migration_metrics.clone(),
@@ -168,9 +171,9 @@ impl Wiring {
     }
 
     /// Opens the replicas, bootstraps the cluster if asked to, and starts the background tasks.
-    pub async fn start(self, fatal: Fatal) -> Result<(), NodeError> {
+    pub async fn start(self, fatal: FatalErrorSender) -> Result<(), NodeError> {
         let manager = self.replica_manager();
-        manager.open_known().await?;
+        manager.open_existing().await?;
         if self.options.bootstrap {
             self.bootstrap(&manager).await?;
         }
@@ -208,7 +211,7 @@ impl Wiring {
         Ok(())
     }
 
-    fn start_controller_tasks(&self, fatal: Fatal) {
+    fn start_controller_tasks(&self, fatal: FatalErrorSender) {
         let watcher = TopologyWatcher {
             topology: self.topology.clone(),
             replicas: self.replicas.clone(),
@@ -252,9 +255,9 @@ impl Wiring {
             staging: self.staging.clone(),
             metrics: self.migration_metrics.clone(),
         };
-        let worker = Worker::new(node, env.clone(), jobs.clone(), client.clone(), dumper);
+        let worker = MigrationWorker::new(node, env.clone(), jobs.clone(), client.clone(), dumper);
         env.spawner.spawn(Arc::new(worker).run(self.store.clone()));
-        let supervisor = Supervisor {
+        let supervisor = OwnerSupervisor {
             node,
             env: env.clone(),
             replicas: self.replicas.clone(),
@@ -292,8 +295,8 @@ impl Wiring {
         })
     }
 
-    pub fn heartbeat(&self) -> Heartbeat {
-        Heartbeat {
+    pub fn heartbeat(&self) -> HeartbeatSender {
+        HeartbeatSender {
             identity: self.identity.clone(),
             replicas: self.replicas.clone(),
             controller: self.controller.clone(),
@@ -301,8 +304,8 @@ impl Wiring {
         }
     }
 
-    pub fn commands(&self) -> Commands {
-        Commands::new(
+    pub fn commands(&self) -> CommandRouter {
+        CommandRouter::new(
             self.identity.node,
             self.replicas.clone(),
             self.topology.clone(),

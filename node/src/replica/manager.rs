@@ -23,12 +23,12 @@ use futures::future::BoxFuture;
 use tokio::time::timeout;
 use tracing::{error, info, warn};
 
-use super::reconciler::{ActionExecutor, Failure, reconcile};
-use super::{Hosted, Replicas, Running, membership};
+use super::reconciler::{ActionError, ActionExecutor, reconcile};
+use super::{HostedReplica, Replicas, RunningReplica, membership};
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::{Topology, TopologySnapshot};
 use crate::error::error_chain;
-use crate::options::{NodeIdentity, Settings};
+use crate::options::{NodeIdentity, NodeSettings};
 
 /// How long to wait for news of the directory before looking again at what could not be opened.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ pub type ControllerTask = Box<dyn Fn(Group<ShardCtrler>) -> BoxFuture<'static, (
 /// Opens replicas, starts their tasks, and enters them in [`Replicas`].
 pub struct ReplicaManager {
     pub identity: NodeIdentity,
-    pub settings: Settings,
+    pub settings: NodeSettings,
     pub env: Environment,
     pub store: Arc<Store>,
     pub raft: RaftServer,
@@ -54,7 +54,7 @@ pub struct ReplicaManager {
 
 impl ReplicaManager {
     /// Opens every replica that this disk holds.
-    pub async fn open_known(&self) -> Result<(), StoreError> {
+    pub async fn open_existing(&self) -> Result<(), StoreError> {
         for replica in self.store.replicas()? {
             self.open(replica).await;
         }
@@ -79,51 +79,51 @@ impl ReplicaManager {
 
     /// Follows the directory until the node stops.
     pub async fn run(self) {
-        let mut known = self.topology.watch();
+        let mut topology_rx = self.topology.watch();
         loop {
-            let now = known.borrow_and_update().clone();
-            self.sync(&now).await;
+            let current = topology_rx.borrow_and_update().clone();
+            self.sync(&current).await;
             // What could not be opened is tried again now and then.
-            if matches!(timeout(RETRY_INTERVAL, known.changed()).await, Ok(Err(_))) {
+            if matches!(timeout(RETRY_INTERVAL, topology_rx.changed()).await, Ok(Err(_))) {
                 return;
             }
         }
     }
 
-    async fn sync(&self, known: &TopologySnapshot) {
+    async fn sync(&self, cached: &TopologySnapshot) {
         let node = self.identity.node;
         let disk = self.identity.disk;
-        let set = known.directory.settings.unwrap_or_default().snapshot_bytes_per_second;
+        let configured = cached.registry.settings.unwrap_or_default().snapshot_bytes_per_second;
         let default = self.settings.snapshot_bytes_per_second;
-        self.store.throttle_snapshots(set.unwrap_or(default));
-        let nodes = known.directory.nodes.iter();
-        self.store.know_addresses(nodes.map(|record| (NodeId(record.node), record.address.clone())));
+        self.store.set_snapshot_rate_limit(configured.unwrap_or(default));
+        let nodes = cached.registry.nodes.iter();
+        self.store.update_addresses(nodes.map(|record| (NodeId(record.node), record.address.clone())));
         for (replica, hosted) in self.replicas.all() {
             if hosted.has_stopped() && !hosted.is_corrupt() {
-                self.revive(replica).await;
+                self.reopen(replica).await;
             }
         }
-        let held = self.store.remains().unwrap_or_else(|error| {
+        let on_disk = self.store.replicas_on_disk().unwrap_or_else(|error| {
 warn!(error = %error_chain(&error), "cannot list the replicas on disk: obsolete ones are removed later");
 BTreeSet::new()
 });
-        for record in &known.directory.groups {
-            let gone = record.state() == GroupState::TornDown;
-            for replica in self.given_up(&held, record, known) {
+        for record in &cached.registry.groups {
+            let is_torn_down = record.state() == GroupState::TornDown;
+            for replica in self.obsolete_replicas(&on_disk, record, cached) {
                 self.remove(replica).await;
             }
-            for replica in own(record.going(), record, node, disk) {
-                if gone {
+            for replica in filter_local(record.removing_replicas(), record, node, disk) {
+                if is_torn_down {
                     self.remove(replica).await;
-                } else if self.is_closed(replica, record) {
+                } else if self.should_reopen(replica, record) {
                     self.open(replica).await;
                 }
             }
-            for replica in own_replicas(record, node, disk) {
-                if gone {
+            for replica in local_replicas(record, node, disk) {
+                if is_torn_down {
                     self.remove(replica).await;
                 } else if !self.is_destroyed(replica) {
-                    self.host(replica, record, known).await;
+                    self.ensure_running(replica, record, cached).await;
                 }
             }
         }
@@ -131,37 +131,38 @@ BTreeSet::new()
 
     /// Replicas of one life of a group that this disk holds and that have left it: the directory knows their ids, and names them
     /// no more.
-    fn given_up(
+    fn obsolete_replicas(
         &self,
-        held: &BTreeSet<ReplicaId>,
+        on_disk: &BTreeSet<ReplicaId>,
         record: &GroupRecord,
-        known: &TopologySnapshot,
+        cached: &TopologySnapshot,
     ) -> Vec<ReplicaId> {
         let (node, disk) = (self.identity.node, self.identity.disk);
         // A first controller's disk is bound when its node registers.
         if record.replicas.iter().any(|replica| replica.node == node.get() && replica.disk == 0) {
             return Vec::new();
         }
-        let mut stays = own_replicas(record, node, disk);
-        stays.extend(own(record.going(), record, node, disk));
-        let same = |replica: &ReplicaId| {
+        let mut retained = local_replicas(record, node, disk);
+        retained.extend(filter_local(record.removing_replicas(), record, node, disk));
+        let is_same_incarnation = |replica: &ReplicaId| {
             (replica.gid.get(), replica.incarnation.get()) == (record.gid, record.incarnation)
         };
-        let known_id = |replica: &ReplicaId| replica.member.get() < known.directory.member_next;
-        held.iter()
+        let is_allocated = |replica: &ReplicaId| replica.member.get() < cached.registry.next_member;
+        on_disk
+            .iter()
             .copied()
-            .filter(same)
-            .filter(known_id)
-            .filter(|replica| !stays.contains(replica))
+            .filter(is_same_incarnation)
+            .filter(is_allocated)
+            .filter(|replica| !retained.contains(replica))
             .collect()
     }
 
     // Whoever goes still votes until the members have changed, so it is opened again. Only a founder is made, if its node had not
     // come to that: it votes from the first moment, and without it the others may have no majority to change the members.
-    fn is_closed(&self, replica: ReplicaId, record: &GroupRecord) -> bool {
+    fn should_reopen(&self, replica: ReplicaId, record: &GroupRecord) -> bool {
         let closed = !self.replicas.running.read().contains_key(&replica.gid);
-        let held = || self.store.replicas().is_ok_and(|held| held.contains(&replica));
-        closed && (held() || (founds(replica, record) && !self.is_destroyed(replica)))
+        let on_disk = || self.store.replicas().is_ok_and(|on_disk| on_disk.contains(&replica));
+        closed && (on_disk() || (is_initial_member(replica, record) && !self.is_destroyed(replica)))
     }
 
     // The directory that this node knows may be older than a removal, after a power cut, say.
@@ -172,34 +173,34 @@ BTreeSet::new()
         }
         let destroyed = self.store.is_destroyed(replica);
         destroyed.unwrap_or_else(|error| {
-            self.replicas.problem(replica.gid, error_chain(&error));
+            self.replicas.set_error(replica.gid, error_chain(&error));
             true
         })
     }
 
-    async fn host(&self, replica: ReplicaId, record: &GroupRecord, known: &TopologySnapshot) {
-        let present = self.replicas.running.read().get(&replica.gid).map(|running| running.replica);
-        match present {
-            Some(present) if present == replica => {}
+    async fn ensure_running(&self, replica: ReplicaId, record: &GroupRecord, cached: &TopologySnapshot) {
+        let current = self.replicas.running.read().get(&replica.gid).map(|running| running.replica);
+        match current {
+            Some(current) if current == replica => {}
             // An earlier life of the group: its record says torn down, and it goes first.
             Some(_) => return,
             None => self.open(replica).await,
         }
         // Whoever replaces a founder is added by the others.
-        if record.initialised || !founds(replica, record) {
+        if record.initialised || !is_initial_member(replica, record) {
             return;
         }
-        let founders = peers(&record.founders, known);
-        if let Some(group) = self.replicas.shards(replica.gid)
-            && founders.len() == record.founders.len()
+        let initial_members = to_members(&record.initial_members, cached);
+        if let Some(group) = self.replicas.shard_group(replica.gid)
+            && initial_members.len() == record.initial_members.len()
         {
-            initialise(&group, founders).await;
+            initialise(&group, initial_members).await;
         }
     }
 
     // A failure of its disk stops a replica until it is opened again, from what it had made durable. A failure of the log
     // stops all of them, and then the node is to be started again.
-    async fn revive(&self, replica: ReplicaId) {
+    async fn reopen(&self, replica: ReplicaId) {
         if self.store.is_poisoned() {
             return;
         }
@@ -215,14 +216,16 @@ BTreeSet::new()
         }
         if let Err(error) = self.try_open(replica).await {
             error!(%replica, error = %error_chain(&error), "replica not opened");
-            self.replicas.problem(replica.gid, error_chain(&error));
+            self.replicas.set_error(replica.gid, error_chain(&error));
         }
     }
 
     async fn try_open(&self, replica: ReplicaId) -> Result<(), StoreError> {
         let hosted = if replica.gid == GroupId::CONTROLLER {
-            let group = self.start::<ShardCtrler>(replica, flotilla_shardctrler::Options::default()).await?;
-            let running = self.start_tasks(replica, &group, Arc::new(Idle), Hosted::Controller);
+            let group =
+                self.open_group::<ShardCtrler>(replica, flotilla_shardctrler::Options::default()).await?;
+            let running =
+                self.start_tasks(replica, &group, Arc::new(NoopExecutor), HostedReplica::Controller);
             running.tasks.spawn((self.controller_task)(group));
             running
         } else {
@@ -233,15 +236,15 @@ BTreeSet::new()
             }
             let options =
                 flotilla_shardkv::Options { gid, incarnation, shards, limits: self.settings.kv_limits };
-            let group = self.start::<ShardKv>(replica, options).await?;
-            self.start_tasks(replica, &group, (self.executor)(group.clone()), Hosted::Shards)
+            let group = self.open_group::<ShardKv>(replica, options).await?;
+            self.start_tasks(replica, &group, (self.executor)(group.clone()), HostedReplica::Shards)
         };
         info!(%replica, "replica opened");
         self.replicas.running.write().insert(replica.gid, hosted);
         Ok(())
     }
 
-    async fn start<M: StateMachine>(
+    async fn open_group<M: StateMachine>(
         &self,
         replica: ReplicaId,
         machine: M::Options,
@@ -249,7 +252,7 @@ BTreeSet::new()
         let options: GroupOptions<M> = group_options(&self.settings, replica, machine);
         let group = Group::open(options, &self.store, &self.env).await?;
         // Before it is watched: it may stop again at once.
-        self.replicas.clear_problem(replica.gid);
+        self.replicas.clear_error(replica.gid);
         self.raft.register(&group);
         Ok(group)
     }
@@ -259,8 +262,8 @@ BTreeSet::new()
         replica: ReplicaId,
         group: &Group<M>,
         executor: Arc<dyn ActionExecutor<M>>,
-        wrap: fn(Group<M>) -> Hosted,
-    ) -> Running {
+        wrap: fn(Group<M>) -> HostedReplica,
+    ) -> RunningReplica {
         let tasks = self.env.spawner.child();
         tasks.spawn(reconcile(group.clone(), executor, self.env.clone()));
         tasks.spawn(membership::reconcile(
@@ -269,14 +272,14 @@ BTreeSet::new()
             self.controller.clone(),
             self.env.faults.clone(),
         ));
-        let (all, watched) = (self.replicas.clone(), group.clone());
+        let (replicas, watched) = (self.replicas.clone(), group.clone());
         tasks.spawn(async move {
             let reason = watched.stopped().await;
             error!(%replica, reason, "replica stopped");
-            all.problem(replica.gid, reason);
+            replicas.set_error(replica.gid, reason);
         });
-        let opening = self.replicas.openings.fetch_add(1, Ordering::Relaxed) + 1;
-        Running { replica, hosted: wrap(group.clone()), opening, tasks, raft: self.raft.clone() }
+        let open_seq = self.replicas.open_count.fetch_add(1, Ordering::Relaxed) + 1;
+        RunningReplica { replica, hosted: wrap(group.clone()), open_seq, tasks, raft: self.raft.clone() }
     }
 
     // Nobody needs this replica any more.
@@ -289,15 +292,15 @@ BTreeSet::new()
             }
         };
         if let Some(running) = running {
-            running.end().await;
+            running.stop_without_transfer().await;
         }
-        if !self.store.remains().is_ok_and(|all| all.contains(&replica)) {
+        if !self.store.replicas_on_disk().is_ok_and(|all| all.contains(&replica)) {
             return;
         }
         match self.store.destroy_replica(replica).await {
             Ok(()) => {
                 info!(%replica, "replica removed");
-                self.replicas.clear_problem(replica.gid);
+                self.replicas.clear_error(replica.gid);
             }
             Err(error) => warn!(%replica, error = %error_chain(&error), "replica not removed"),
         }
@@ -312,7 +315,7 @@ async fn initialise<M: StateMachine>(group: &Group<M>, members: BTreeMap<MemberI
 
 /// A group's options from the node's settings.
 fn group_options<M: StateMachine>(
-    settings: &Settings,
+    settings: &NodeSettings,
     replica: ReplicaId,
     machine: M::Options,
 ) -> GroupOptions<M> {
@@ -328,7 +331,7 @@ fn group_options<M: StateMachine>(
     options.limits = GroupLimits {
         snapshot_entries: settings.snapshot_log_entries,
         snapshot_log_bytes: settings.snapshot_log_bytes,
-        bulk_bytes_min: settings.bulk_bytes_min,
+        sideload_bytes_min: settings.bulk_bytes_min,
         keep_entries: GroupLimits::default().keep_entries.min(settings.snapshot_log_entries / 10),
         ..GroupLimits::default()
     };
@@ -336,47 +339,48 @@ fn group_options<M: StateMachine>(
 }
 
 /// The controller's machine has no I/O to do.
-struct Idle;
+struct NoopExecutor;
 
-impl ActionExecutor<ShardCtrler> for Idle {
+impl ActionExecutor<ShardCtrler> for NoopExecutor {
     fn execute(
         &self,
         action: <ShardCtrler as StateMachine>::Action,
-    ) -> BoxFuture<'static, Result<<ShardCtrler as StateMachine>::Outcome, Failure>> {
+    ) -> BoxFuture<'static, Result<<ShardCtrler as StateMachine>::Outcome, ActionError>> {
         match action {}
     }
 }
 
 /// The replicas of a group that belong on this very disk.
-fn own_replicas(record: &GroupRecord, node: NodeId, disk: DiskId) -> Vec<ReplicaId> {
-    own(&record.replicas, record, node, disk)
+fn local_replicas(record: &GroupRecord, node: NodeId, disk: DiskId) -> Vec<ReplicaId> {
+    filter_local(&record.replicas, record, node, disk)
 }
 
 /// Those of some replicas.
-fn own(replicas: &[Replica], record: &GroupRecord, node: NodeId, disk: DiskId) -> Vec<ReplicaId> {
-    let own = replicas.iter().filter(|replica| replica.node == node.get() && replica.disk == disk.get());
-    own.map(|replica| ReplicaId {
-        gid: GroupId(record.gid),
-        incarnation: ConfigNum(record.incarnation),
-        member: MemberId(replica.member),
-    })
-    .collect()
+fn filter_local(replicas: &[Replica], record: &GroupRecord, node: NodeId, disk: DiskId) -> Vec<ReplicaId> {
+    let local = replicas.iter().filter(|replica| replica.node == node.get() && replica.disk == disk.get());
+    local
+        .map(|replica| ReplicaId {
+            gid: GroupId(record.gid),
+            incarnation: ConfigNum(record.incarnation),
+            member: MemberId(replica.member),
+        })
+        .collect()
 }
 
 /// Whether a replica is one of those that make its group.
-fn founds(replica: ReplicaId, record: &GroupRecord) -> bool {
-    record.founders.iter().any(|founder| founder.member == replica.member.get())
+fn is_initial_member(replica: ReplicaId, record: &GroupRecord) -> bool {
+    record.initial_members.iter().any(|initial_member| initial_member.member == replica.member.get())
 }
 
 /// The members of a group as Raft should know them. A node without an address is left out.
-pub fn peers_of(record: &GroupRecord, known: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
-    peers(&record.replicas, known)
+pub fn desired_members(record: &GroupRecord, cached: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
+    to_members(&record.replicas, cached)
 }
 
 /// Some replicas as members.
-fn peers(replicas: &[Replica], known: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
+fn to_members(replicas: &[Replica], cached: &TopologySnapshot) -> BTreeMap<MemberId, Peer> {
     let peer = |node: u64| {
-        let address = known.address(NodeId(node))?.to_owned();
+        let address = cached.address(NodeId(node))?.to_owned();
         Some(Peer { node: NodeId(node), address })
     };
     let members = replicas.iter();

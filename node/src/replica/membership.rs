@@ -8,20 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flotilla_env::failpoints::{Failpoints, failpoint};
-use flotilla_proto::ctrl_v1::{Code, GroupRecord, Placed, Report};
-use flotilla_raft_store::{Group, MemberError, Members, Peer, Role};
+use flotilla_proto::ctrl_v1::{Code, FinishReplicaChange, GroupRecord, Report};
+use flotilla_raft_store::{Group, Members, MembershipError, Peer, Role};
 use flotilla_types::{GroupId, MemberId, StateMachine};
 use tokio::time::timeout_at;
 use tracing::{debug, info, warn};
 
-use super::manager::peers_of;
+use super::manager::desired_members;
 use crate::controller::client::ControllerClient;
 use crate::controller::topology::Topology;
 
 /// How long a leader waits for news before it looks again: a failed change is tried again after this.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many entries a learner may be behind when it is made a voter.
-const LAG_MAX: u64 = 1000;
+const PROMOTION_LAG_MAX: u64 = 1000;
 
 /// Runs until the group stops.
 pub async fn reconcile<M: StateMachine>(
@@ -30,22 +30,22 @@ pub async fn reconcile<M: StateMachine>(
     controller: ControllerClient,
     faults: Failpoints,
 ) {
-    let mut known = topology.watch();
+    let mut topology_rx = topology.watch();
     let mut progress = group.watch();
     loop {
         let role = progress.borrow_and_update().role;
-        let leads = role == Role::Leader;
-        if leads {
-            look(&group, &topology, &controller).await;
-            if faults.fires(failpoint::FORCED_HAND_OVER) {
-                report(&group, group.hand_over().await.map(drop));
+        let is_leader = role == Role::Leader;
+        if is_leader {
+            reconcile_once(&group, &topology, &controller).await;
+            if faults.fires(failpoint::FORCED_LEADER_TRANSFER) {
+                log_member_error(&group, group.transfer_leader_to_best().await.map(drop));
             }
         }
         // Only a change of role or of the directory matters here; applies do not.
-        let news = async {
+        let wait_for_change = async {
             loop {
                 tokio::select! {
-                    changed = known.changed() => return changed.is_ok(),
+                    changed = topology_rx.changed() => return changed.is_ok(),
                     changed = progress.changed() => {
                         if changed.is_err() || progress.borrow_and_update().role != role {
                             return changed.is_ok();
@@ -54,47 +54,55 @@ pub async fn reconcile<M: StateMachine>(
                 }
             }
         };
-        let later = group.store().moment_in(LOOK_INTERVAL);
+        let next_poll = group.store().aligned_deadline(POLL_INTERVAL);
         // Whoever does not lead has nothing to try again.
-        let goes_on = if leads { timeout_at(later, news).await.unwrap_or(true) } else { news.await };
-        if !goes_on {
+        let keep_running = if is_leader {
+            timeout_at(next_poll, wait_for_change).await.unwrap_or(true)
+        } else {
+            wait_for_change.await
+        };
+        if !keep_running {
             return;
         }
     }
 }
 
-async fn look<M: StateMachine>(group: &Group<M>, topology: &Topology, controller: &ControllerClient) {
-    let known = topology.now();
+async fn reconcile_once<M: StateMachine>(
+    group: &Group<M>,
+    topology: &Topology,
+    controller: &ControllerClient,
+) {
+    let cached = topology.current();
     let id = group.id();
-    let same =
+    let is_same_incarnation =
         |record: &&GroupRecord| (record.gid, record.incarnation) == (id.gid.get(), id.incarnation.get());
-    let record = known.directory.groups.iter().find(same);
+    let record = cached.registry.groups.iter().find(is_same_incarnation);
     let Some(record) = record else { return };
     if !record.initialised && id.gid != GroupId::CONTROLLER {
-        announce(record, id.member, controller).await;
+        report_initialised(record, id.member, controller).await;
     }
-    let wanted = peers_of(record, &known);
-    let whole = wanted.len() == record.replicas.len();
+    let desired = desired_members(record, &cached);
+    let all_addresses_known = desired.len() == record.replicas.len();
     let members = group.members();
-    if !whole {
+    if !all_addresses_known {
         return;
     }
     let voters: BTreeSet<MemberId> = members.voters.keys().copied().collect();
-    let changes = voters != wanted.keys().copied().collect();
-    if !members.changing {
-        remove_learners(group, &wanted, &members, changes).await;
+    let voters_differ = voters != desired.keys().copied().collect();
+    if !members.is_joint {
+        remove_learners(group, &desired, &members, voters_differ).await;
     }
-    if changes {
-        change(group, &wanted, &members).await;
-    } else if !members.changing {
-        if record.change.is_some() && members.settled && members.learners.is_empty() {
-            confirm(group, record, known.directory.revision, &voters, controller).await;
+    if voters_differ {
+        change_voters(group, &desired, &members).await;
+    } else if !members.is_joint {
+        if record.change.is_some() && members.is_stable && members.learners.is_empty() {
+            report_change_finished(group, record, cached.registry.revision, &voters, controller).await;
         }
-        let moved = wanted.into_iter().filter(|(member, peer)| members.voters.get(member) != Some(peer));
+        let moved = desired.into_iter().filter(|(member, peer)| members.voters.get(member) != Some(peer));
         let moved: BTreeMap<MemberId, Peer> = moved.collect();
         if !moved.is_empty() {
             info!(replica = %group.id(), ?moved, "addresses change");
-            report(group, group.move_peers(moved).await);
+            log_member_error(group, group.update_peer_addresses(moved).await);
         }
     }
 }
@@ -102,31 +110,35 @@ async fn look<M: StateMachine>(group: &Group<M>, topology: &Topology, controller
 /// Removes learners that nobody wants; while the voters are to change, only those that have a successor.
 async fn remove_learners<M: StateMachine>(
     group: &Group<M>,
-    wanted: &BTreeMap<MemberId, Peer>,
-    present: &Members,
-    changes: bool,
+    desired: &BTreeMap<MemberId, Peer>,
+    current: &Members,
+    voters_differ: bool,
 ) {
-    let heard = group.heard(group.patience());
+    let active = group.active_members(group.member_timeout());
     // Of a disk that was replaced before it could vote: it would be written to for as long as its successors are replaced, too. Not
     // before its successor is heard: the disk may only have been away.
-    let succeeded =
-        |old: &Peer| wanted.iter().any(|(new, peer)| peer.node == old.node && heard.contains(new));
-    let unwanted = present.learners.iter().filter(|(member, _)| !wanted.contains_key(member));
-    let gone = unwanted.filter(|(_, peer)| !changes || succeeded(peer));
-    let gone: BTreeSet<MemberId> = gone.map(|(member, _)| *member).collect();
-    if !gone.is_empty() {
-        info!(replica = %group.id(), ?gone, "learners that nobody wants are removed");
-        report(group, group.remove_learners(gone).await);
+    let is_replaced =
+        |old: &Peer| desired.iter().any(|(new, peer)| peer.node == old.node && active.contains(new));
+    let obsolete = current.learners.iter().filter(|(member, _)| !desired.contains_key(member));
+    let removable = obsolete.filter(|(_, peer)| !voters_differ || is_replaced(peer));
+    let removable: BTreeSet<MemberId> = removable.map(|(member, _)| *member).collect();
+    if !removable.is_empty() {
+        info!(replica = %group.id(), ?removable, "learners that nobody wants are removed");
+        log_member_error(group, group.remove_learners(removable).await);
     }
 }
 
-async fn change<M: StateMachine>(group: &Group<M>, wanted: &BTreeMap<MemberId, Peer>, present: &Members) {
-    let heard = group.heard(group.patience());
-    let known = |member| present.voters.contains_key(member) || present.learners.contains_key(member);
-    let missing: Vec<_> = wanted.iter().filter(|(member, _)| !known(member)).collect();
+async fn change_voters<M: StateMachine>(
+    group: &Group<M>,
+    desired: &BTreeMap<MemberId, Peer>,
+    current: &Members,
+) {
+    let active = group.active_members(group.member_timeout());
+    let is_member = |member| current.voters.contains_key(member) || current.learners.contains_key(member);
+    let missing: Vec<_> = desired.iter().filter(|(member, _)| !is_member(member)).collect();
     for (member, peer) in &missing {
         info!(replica = %group.id(), %member, %peer, "learner added");
-        report(group, group.add_learner(**member, (*peer).clone()).await);
+        log_member_error(group, group.add_learner(**member, (*peer).clone()).await);
     }
     if !missing.is_empty() {
         return;
@@ -134,60 +146,62 @@ async fn change<M: StateMachine>(group: &Group<M>, wanted: &BTreeMap<MemberId, P
     // Looked at again on the next round: a learner votes only once it has nearly caught up, and nobody's vote is taken away while
     // the rest would have no majority: a joint change that cannot be committed would stop the group.
     let lag = group.lag();
-    let close = |member: &MemberId| lag.get(member).copied().flatten().is_some_and(|lag| lag <= LAG_MAX);
-    let new_ones_fit = wanted
+    let is_caught_up =
+        |member: &MemberId| lag.get(member).copied().flatten().is_some_and(|lag| lag <= PROMOTION_LAG_MAX);
+    let new_voters_ready = desired
         .keys()
-        .filter(|member| !present.voters.contains_key(member))
-        .all(|member| heard.contains(member) && close(member));
-    let answer = wanted.keys().filter(|member| heard.contains(member)).count();
-    let fit = new_ones_fit && 2 * answer > wanted.len();
-    let voters: BTreeSet<MemberId> = wanted.keys().copied().collect();
-    let stay = voters.iter().filter(|member| present.voters.contains_key(member)).copied().collect();
+        .filter(|member| !current.voters.contains_key(member))
+        .all(|member| active.contains(member) && is_caught_up(member));
+    let active_count = desired.keys().filter(|member| active.contains(member)).count();
+    let is_ready = new_voters_ready && 2 * active_count > desired.len();
+    let voters: BTreeSet<MemberId> = desired.keys().copied().collect();
+    let remaining = voters.iter().filter(|member| current.voters.contains_key(member)).copied().collect();
     // Whoever goes does not lead its own farewell.
-    let goes = !voters.contains(&group.id().member) && !present.changing;
-    match group.best_of(&stay) {
-        Some(next) if goes && fit => {
+    let is_leaving = !voters.contains(&group.id().member) && !current.is_joint;
+    match group.best_transfer_target(&remaining) {
+        Some(next) if is_leaving && is_ready => {
             info!(replica = %group.id(), %next, "this leader goes: another one takes over first");
-            report(group, group.transfer_leader(next).await.map(drop));
+            log_member_error(group, group.transfer_leader(next).await.map(drop));
         }
-        _ if fit => {
-            info!(replica = %group.id(), ?wanted, "members change");
-            report(group, group.change_members(voters).await);
+        _ if is_ready => {
+            info!(replica = %group.id(), ?desired, "members change");
+            log_member_error(group, group.change_members(voters).await);
         }
-        _ => debug!(replica = %group.id(), ?lag, ?heard, "members do not change yet"),
+        _ => debug!(replica = %group.id(), ?lag, ?active, "members do not change yet"),
     }
 }
 
 /// Tells the controller that the change it decided has been made. Only a leader whose majority says so: an older one may know of
 /// other members.
-async fn confirm<M: StateMachine>(
+async fn report_change_finished<M: StateMachine>(
     group: &Group<M>,
     record: &GroupRecord,
     revision: u64,
     voters: &BTreeSet<MemberId>,
     controller: &ControllerClient,
 ) {
-    if !group.confirm().await {
+    if !group.confirm_leadership().await {
         return;
     }
     let members = voters.iter().map(|member| member.get()).collect();
-    let placed = Placed { gid: record.gid, incarnation: record.incarnation, revision, members };
-    match controller.placed(&placed).await {
+    let finished =
+        FinishReplicaChange { gid: record.gid, incarnation: record.incarnation, revision, members };
+    match controller.finish_replica_change(&finished).await {
         Ok(response) if response.code() == Code::Ok => {}
         Ok(response) => warn!(gid = record.gid, message = response.message, "new members refused"),
         Err(status) => warn!(gid = record.gid, message = status.message(), "new members not reported"),
     }
 }
 
-fn report<M: StateMachine>(group: &Group<M>, result: Result<(), MemberError>) {
+fn log_member_error<M: StateMachine>(group: &Group<M>, result: Result<(), MembershipError>) {
     match result {
         Ok(()) => {}
-        Err(MemberError::NotLeader { .. } | MemberError::InProgress(_)) => {}
+        Err(MembershipError::NotLeader { .. } | MembershipError::InProgress(_)) => {}
         Err(error) => warn!(replica = %group.id(), %error, "members not changed"),
     }
 }
 
-async fn announce(record: &GroupRecord, member: MemberId, controller: &ControllerClient) {
+async fn report_initialised(record: &GroupRecord, member: MemberId, controller: &ControllerClient) {
     let report = Report {
         gid: record.gid,
         incarnation: record.incarnation,

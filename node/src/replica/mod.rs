@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use flotilla_env::Spawner;
-use flotilla_raft_store::{Group, Leader, RaftServer, ReplicaId, Role};
+use flotilla_raft_store::{Group, LeaderInfo, RaftServer, ReplicaId, Role};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardkv::ShardKv;
 use flotilla_types::GroupId;
@@ -28,79 +28,80 @@ use tokio_util::task::TaskTracker;
 /// The registry of the replicas that are open on a node. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Replicas {
-    running: Arc<RwLock<BTreeMap<GroupId, Running>>>,
-    problems: Arc<watch::Sender<BTreeMap<GroupId, String>>>,
+    running: Arc<RwLock<BTreeMap<GroupId, RunningReplica>>>,
+    errors: Arc<watch::Sender<BTreeMap<GroupId, String>>>,
     stopping: CancellationToken,
-    calls: TaskTracker,
-    leaving: Arc<AtomicBool>,
+    in_flight_calls: TaskTracker,
+    shutting_down: Arc<AtomicBool>,
     /// The leader of each group at the time of shutdown, for redirecting clients.
-    leader_hints: Arc<RwLock<BTreeMap<GroupId, Leader>>>,
-    openings: Arc<AtomicU64>,
+    leader_hints: Arc<RwLock<BTreeMap<GroupId, LeaderInfo>>>,
+    open_count: Arc<AtomicU64>,
 }
 
 impl Replicas {
     /// The replica of the controller, if this node hosts one.
     pub fn controller(&self) -> Option<Group<ShardCtrler>> {
         match self.running.read().get(&GroupId::CONTROLLER).map(|running| &running.hosted) {
-            Some(Hosted::Controller(group)) => Some(group.clone()),
+            Some(HostedReplica::Controller(group)) => Some(group.clone()),
             _ => None,
         }
     }
 
     /// The replica of a shard group, if this node hosts one.
-    pub fn shards(&self, gid: GroupId) -> Option<Group<ShardKv>> {
+    pub fn shard_group(&self, gid: GroupId) -> Option<Group<ShardKv>> {
         match self.running.read().get(&gid).map(|running| &running.hosted) {
-            Some(Hosted::Shards(group)) => Some(group.clone()),
+            Some(HostedReplica::Shards(group)) => Some(group.clone()),
             _ => None,
         }
     }
 
     /// Every hosted replica, by group.
-    pub(crate) fn all(&self) -> Vec<(ReplicaId, Hosted)> {
+    pub(crate) fn all(&self) -> Vec<(ReplicaId, HostedReplica)> {
         self.running.read().values().map(|running| (running.replica, running.hosted.clone())).collect()
     }
 
     /// The same, each with the number of its opening.
-    pub(crate) fn openings(&self) -> Vec<(ReplicaId, Hosted, u64)> {
+    pub(crate) fn all_with_open_seq(&self) -> Vec<(ReplicaId, HostedReplica, u64)> {
         let running = self.running.read();
-        running.values().map(|running| (running.replica, running.hosted.clone(), running.opening)).collect()
+        running.values().map(|running| (running.replica, running.hosted.clone(), running.open_seq)).collect()
     }
 
     /// Replicas that could not be opened or have stopped, with the reason.
-    pub(crate) fn problems(&self) -> BTreeMap<GroupId, String> {
-        self.problems.borrow().clone()
+    pub(crate) fn errors(&self) -> BTreeMap<GroupId, String> {
+        self.errors.borrow().clone()
     }
 
-    fn problem(&self, gid: GroupId, problem: String) {
-        self.problems.send_modify(|problems| drop(problems.insert(gid, problem)));
+    fn set_error(&self, gid: GroupId, error: String) {
+        self.errors.send_modify(|errors| drop(errors.insert(gid, error)));
     }
 
-    fn clear_problem(&self, gid: GroupId) {
-        self.problems.send_if_modified(|problems| problems.remove(&gid).is_some());
+    fn clear_error(&self, gid: GroupId) {
+        self.errors.send_if_modified(|errors| errors.remove(&gid).is_some());
     }
 
     /// Resolves when there are replicas and none of them is alive: the node is of no use any more.
-    pub(crate) async fn all_stopped(&self) -> String {
-        let mut problems = self.problems.subscribe();
-        let dead = |problems: &BTreeMap<GroupId, String>| {
+    pub(crate) async fn wait_all_stopped(&self) -> String {
+        let mut errors = self.errors.subscribe();
+        let are_all_stopped = |errors: &BTreeMap<GroupId, String>| {
             let running = self.running.read();
-            !running.is_empty() && running.keys().all(|gid| problems.contains_key(gid))
+            !running.is_empty() && running.keys().all(|gid| errors.contains_key(gid))
         };
-        let why = problems.wait_for(dead).await.map(|problems| problems.values().next_back().cloned());
-        why.ok().flatten().unwrap_or_default()
+        let reason =
+            errors.wait_for(are_all_stopped).await.map(|errors| errors.values().next_back().cloned());
+        reason.ok().flatten().unwrap_or_default()
     }
 }
 
 /// One replica, by what it replicates.
 #[derive(Clone)]
-pub enum Hosted {
+pub enum HostedReplica {
     /// The controller.
     Controller(Group<ShardCtrler>),
     /// A shard group.
     Shards(Group<ShardKv>),
 }
 
-impl Hosted {
+impl HostedReplica {
     /// Whether it has stopped by itself, and why does not matter here.
     pub fn has_stopped(&self) -> bool {
         let role = match self {
@@ -111,7 +112,7 @@ impl Hosted {
     }
 
     /// Who leads its group, if known.
-    pub fn leader(&self) -> Option<Leader> {
+    pub fn leader(&self) -> Option<LeaderInfo> {
         match self {
             Self::Controller(group) => group.leader(),
             Self::Shards(group) => group.leader(),
@@ -128,28 +129,28 @@ impl Hosted {
 }
 
 /// A hosted replica with the tasks that work for it.
-struct Running {
+struct RunningReplica {
     replica: ReplicaId,
-    hosted: Hosted,
+    hosted: HostedReplica,
     /// Grows with every replica that this node opens.
-    opening: u64,
+    open_seq: u64,
     tasks: Spawner,
     raft: RaftServer,
 }
 
-impl Running {
+impl RunningReplica {
     /// Hands over, ends the tasks, closes the replica.
     async fn stop(self) {
         self.tasks.stop().await;
         match &self.hosted {
-            Hosted::Controller(group) => group.shutdown().await,
-            Hosted::Shards(group) => group.shutdown().await,
+            HostedReplica::Controller(group) => group.shutdown().await,
+            HostedReplica::Shards(group) => group.shutdown().await,
         }
         self.raft.unregister(self.replica);
     }
 
     /// Ends a replica that nobody needs any more: with its group torn down, nobody would take over.
-    async fn end(self) {
+    async fn stop_without_transfer(self) {
         self.tasks.stop().await;
         self.crash().await;
     }
@@ -158,8 +159,8 @@ impl Running {
     async fn crash(self) {
         self.raft.unregister(self.replica);
         match &self.hosted {
-            Hosted::Controller(group) => group.crash().await,
-            Hosted::Shards(group) => group.crash().await,
+            HostedReplica::Controller(group) => group.crash().await,
+            HostedReplica::Shards(group) => group.crash().await,
         }
     }
 }

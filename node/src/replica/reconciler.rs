@@ -33,84 +33,84 @@ use crate::BACKOFF;
 /// network waits for its turn in the executor.
 const IN_FLIGHT_MAX: usize = 2 * SHARDS_MAX as usize;
 /// The least time between two looks at the state under a stream of applies.
-const LOOK_INTERVAL: Duration = Duration::from_millis(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// How long to sleep when nothing happens. Only a safety net: every change wakes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for a replica that does not lead: it has nothing to do.
-const FOLLOWING_INTERVAL: Duration = Duration::from_secs(10);
+const FOLLOWER_INTERVAL: Duration = Duration::from_secs(10);
 /// So many outcomes of steps that follow each other are being recorded at a time.
-const RECORDING_MAX: usize = 2;
+const PIPELINE_DEPTH_MAX: usize = 2;
 /// How long an outcome may lie about on a simulation's bad days.
 const SLOW_PROPOSAL_MS: u64 = 1500;
 
 /// Why a piece of work came to nothing this time; for people.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Failure(pub String);
+pub struct ActionError(pub String);
 
 /// Does the I/O of one kind of machine.
 pub trait ActionExecutor<M: StateMachine>: Send + Sync + 'static {
     /// Executes one action. Must bound its own time; may be dropped at any await.
-    fn execute(&self, action: M::Action) -> BoxFuture<'static, Result<M::Outcome, Failure>>;
+    fn execute(&self, action: M::Action) -> BoxFuture<'static, Result<M::Outcome, ActionError>>;
 
     /// Whether both are steps of the same work: then only one is under way.
-    fn is_same_work(&self, one: &M::Action, other: &M::Action) -> bool {
-        one == other
+    fn is_same_work(&self, action: &M::Action, other: &M::Action) -> bool {
+        action == other
     }
 
     /// What the state will call for once this outcome has been recorded, if it is known and may be done right now. It must come to nothing
     /// if this outcome is not recorded after all, or later than its own.
-    fn next(&self, action: &M::Action, outcome: &M::Outcome) -> Option<M::Action> {
+    fn next_action(&self, action: &M::Action, outcome: &M::Outcome) -> Option<M::Action> {
         let _ = (action, outcome);
         None
     }
 
     /// Whether the state may call for the very same work again after it was done, without anything being wrong.
-    fn comes_again(&self, action: &M::Action) -> bool {
+    fn is_repeatable(&self, action: &M::Action) -> bool {
         let _ = action;
         false
     }
 
     /// What is worth counting once this outcome has been recorded.
-    fn mark(&self, action: &M::Action, outcome: &M::Outcome) -> Option<&'static str> {
+    fn probe(&self, action: &M::Action, outcome: &M::Outcome) -> Option<&'static str> {
         let _ = (action, outcome);
         None
     }
 
     /// Told of work whose outcome is in the queue of proposals: what is proposed from now on is applied after it. What this gives is
     /// dropped once the proposal is decided, or given up.
-    fn proposed(&self, action: &M::Action) -> Option<Box<dyn Send>> {
+    fn on_proposed(&self, action: &M::Action) -> Option<Box<dyn Send>> {
         let _ = action;
         None
     }
 
     /// Told of work whose outcome has been recorded.
-    fn recorded(&self, action: &M::Action) {
+    fn on_committed(&self, action: &M::Action) {
         let _ = action;
     }
 
     /// Told of work that came to nothing, for status.
-    fn failed(&self, action: &M::Action, failures: u32, failure: &Failure) {
+    fn on_failed(&self, action: &M::Action, failures: u32, failure: &ActionError) {
         let _ = (action, failures, failure);
     }
 }
 
 /// How a piece of work ended: which step failed, and why.
-type Carried<M> = Result<(), (<M as StateMachine>::Action, Failure)>;
+type ActionResult<M> = Result<(), (<M as StateMachine>::Action, ActionError)>;
 
-struct Waiting<A> {
+struct DelayedAction<A> {
     action: A,
     failures: u32,
-    until: Instant,
+    retry_at: Instant,
 }
 
 struct Reconciler<M: StateMachine> {
     group: Group<M>,
     executor: Arc<dyn ActionExecutor<M>>,
     env: Environment,
-    running: FuturesUnordered<BoxFuture<'static, (M::Action, Carried<M>)>>,
+    running: FuturesUnordered<BoxFuture<'static, (M::Action, ActionResult<M>)>>,
     in_flight: Vec<M::Action>,
-    waiting: Vec<Waiting<M::Action>>,
+    delayed: Vec<DelayedAction<M::Action>>,
 }
 
 /// Runs until the group stops.
@@ -126,133 +126,138 @@ pub async fn reconcile<M: StateMachine>(
         env,
         running: FuturesUnordered::new(),
         in_flight: Vec::new(),
-        waiting: Vec::new(),
+        delayed: Vec::new(),
     };
     loop {
         progress.mark_unchanged();
-        let looked = Instant::now();
-        let wake = reconciler.look(looked);
+        let polled_at = Instant::now();
+        let wake = reconciler.poll(polled_at);
         tokio::select! {
             changed = progress.changed() => match changed {
                 Ok(()) if reconciler.env.faults.fires(failpoint::LOST_WAKE_UP) => {
-                    sleep_until(wake.min(looked + IDLE_INTERVAL)).await;
+                    sleep_until(wake.min(polled_at + IDLE_INTERVAL)).await;
                 }
                 Ok(()) => {}
                 Err(_) => return,
             },
-            Some((action, result)) = reconciler.running.next() => reconciler.ended(action, result),
-            () = sleep_until(wake) => if reconciler.env.faults.fires(failpoint::RECONCILER_RESTART) { reconciler.forget() },
+            Some((action, result)) = reconciler.running.next() => reconciler.on_action_finished(action, result),
+            () = sleep_until(wake) => if reconciler.env.faults.fires(failpoint::RECONCILER_RESTART) { reconciler.reset() },
         }
-        reconciler.work_until(looked + LOOK_INTERVAL).await;
+        reconciler.drive_until(polled_at + POLL_INTERVAL_MIN).await;
     }
 }
 
 impl<M: StateMachine> Reconciler<M> {
     // A busy group spends nearly all its time between two looks. Work goes on meanwhile: writers may be waiting for it.
-    async fn work_until(&mut self, until: Instant) {
-        let mut over = pin!(sleep_until(until));
+    async fn drive_until(&mut self, deadline: Instant) {
+        let mut timer = pin!(sleep_until(deadline));
         loop {
             tokio::select! {
                 biased;
-                Some((action, result)) = self.running.next() => self.ended(action, result),
-                () = &mut over => return,
+                Some((action, result)) = self.running.next() => self.on_action_finished(action, result),
+                () = &mut timer => return,
             }
         }
     }
 
     // Starts what the state calls for; answers when to look again at the latest.
-    fn look(&mut self, now: Instant) -> Instant {
+    fn poll(&mut self, now: Instant) -> Instant {
         let jitter = Duration::from_millis(self.env.random.below(250));
         if !self.group.is_leader() {
-            self.forget();
-            return now + FOLLOWING_INTERVAL + jitter;
+            self.reset();
+            return now + FOLLOWER_INTERVAL + jitter;
         }
-        let idle = self.group.store().moment_in(IDLE_INTERVAL + jitter);
+        let idle = self.group.store().aligned_deadline(IDLE_INTERVAL + jitter);
         let actions = self.group.actions();
-        self.waiting.retain(|waiting| actions.contains(&waiting.action));
+        self.delayed.retain(|delayed| actions.contains(&delayed.action));
         for action in actions {
             let is_busy = |busy: &M::Action| self.executor.is_same_work(busy, &action);
             let busy = self.in_flight.len() >= IN_FLIGHT_MAX || self.in_flight.iter().any(is_busy);
-            let waits = self.waiting.iter().any(|waiting| waiting.action == action && waiting.until > now);
-            if !busy && !waits {
+            let is_delayed =
+                self.delayed.iter().any(|delayed| delayed.action == action && delayed.retry_at > now);
+            if !busy && !is_delayed {
                 self.start(action);
             }
         }
-        self.waiting.iter().map(|waiting| waiting.until).filter(|until| *until > now).fold(idle, Instant::min)
+        self.delayed
+            .iter()
+            .map(|delayed| delayed.retry_at)
+            .filter(|retry_at| *retry_at > now)
+            .fold(idle, Instant::min)
     }
 
     // Gives up all work. It is found again in the state.
-    fn forget(&mut self) {
+    fn reset(&mut self) {
         self.running.clear();
         self.in_flight.clear();
-        self.waiting.clear();
+        self.delayed.clear();
     }
 
     fn start(&mut self, action: M::Action) {
         self.in_flight.push(action.clone());
         let (group, executor, env) = (self.group.clone(), self.executor.clone(), self.env.clone());
         self.running.push(Box::pin(async move {
-            let result = carry_out(&group, &*executor, action.clone(), &env).await;
+            let result = run_action(&group, &*executor, action.clone(), &env).await;
             (action, result)
         }));
     }
 
-    fn ended(&mut self, action: M::Action, result: Carried<M>) {
+    fn on_action_finished(&mut self, action: M::Action, result: ActionResult<M>) {
         self.in_flight.retain(|busy| *busy != action);
         let (action, failure) = match result {
             Ok(()) => (action, None),
             Err((step, failure)) => (step, Some(failure)),
         };
-        let position = self.waiting.iter().position(|waiting| waiting.action == action);
-        let before = position.map(|position| self.waiting.swap_remove(position));
+        let position = self.delayed.iter().position(|delayed| delayed.action == action);
+        let before = position.map(|position| self.delayed.swap_remove(position));
         let Some(failure) = failure else { return };
-        let failures = before.map_or(0, |waiting| waiting.failures).saturating_add(1);
+        let failures = before.map_or(0, |delayed| delayed.failures).saturating_add(1);
         debug!(gid = %self.group.id().gid, ?action, failures, %failure, "work came to nothing");
-        self.executor.failed(&action, failures, &failure);
-        let until = Instant::now() + BACKOFF.delay_after(failures, &*self.env.random);
-        self.waiting.push(Waiting { action, failures, until });
+        self.executor.on_failed(&action, failures, &failure);
+        let retry_at = Instant::now() + BACKOFF.delay_after(failures, &*self.env.random);
+        self.delayed.push(DelayedAction { action, failures, retry_at });
     }
 }
 
-async fn carry_out<M: StateMachine>(
+async fn run_action<M: StateMachine>(
     group: &Group<M>,
     executor: &dyn ActionExecutor<M>,
     action: M::Action,
     env: &Environment,
-) -> Carried<M> {
-    let mut recording: VecDeque<BoxFuture<'_, Carried<M>>> = VecDeque::new();
+) -> ActionResult<M> {
+    let mut commits: VecDeque<BoxFuture<'_, ActionResult<M>>> = VecDeque::new();
     let mut next = Some(action);
     while let Some(step) = next {
         let executed = executor.execute(step.clone()).await;
-        next = executed.as_ref().ok().and_then(|outcome| executor.next(&step, outcome));
-        let (action, is_ahead) = (step.clone(), !recording.is_empty());
-        let mut recorded: BoxFuture<'_, Carried<M>> = Box::pin(async move {
+        next = executed.as_ref().ok().and_then(|outcome| executor.next_action(&step, outcome));
+        let (action, is_pipelined) = (step.clone(), !commits.is_empty());
+        let mut commit: BoxFuture<'_, ActionResult<M>> = Box::pin(async move {
             let result = match executed {
-                Ok(outcome) => record(group, executor, &action, outcome, env).await,
+                Ok(outcome) => commit_outcome(group, executor, &action, outcome, env).await,
                 Err(failure) => Err(failure),
             };
-            if is_ahead && result.is_ok() {
-                env.faults.seen(probe::STEP_AHEAD);
+            if is_pipelined && result.is_ok() {
+                env.faults.hit(probe::STEP_PIPELINED);
             }
             result.map_err(|failure| (action, failure))
         });
         // Begun now, it is in the queue before what follows.
-        if let Some(result) = recorded.as_mut().now_or_never() {
+        if let Some(result) = commit.as_mut().now_or_never() {
             next = next.filter(|_| result.is_ok());
-            recorded = Box::pin(ready(result));
+            commit = Box::pin(ready(result));
         }
-        recording.push_back(recorded);
-        let most = if next.is_some() { RECORDING_MAX - 1 } else { 0 };
-        while recording.len() > most
-            && let Some(recorded) = recording.pop_front()
+        commits.push_back(commit);
+        let pending_max = if next.is_some() { PIPELINE_DEPTH_MAX - 1 } else { 0 };
+        while commits.len() > pending_max
+            && let Some(commit) = commits.pop_front()
         {
-            recorded.await?;
+            commit.await?;
         }
         // All steps before this one are applied. What was proposed by an earlier leader, or given up, may have been applied as well: then
         // the state went another way, and what would follow here would come to nothing.
         if let Some(next) = &next {
-            let wanted = group.actions();
-            if !wanted.contains(&step) && !wanted.contains(next) {
+            let actions = group.actions();
+            if !actions.contains(&step) && !actions.contains(next) {
                 break;
             }
         }
@@ -260,40 +265,40 @@ async fn carry_out<M: StateMachine>(
     Ok(())
 }
 
-async fn record<M: StateMachine>(
+async fn commit_outcome<M: StateMachine>(
     group: &Group<M>,
     executor: &dyn ActionExecutor<M>,
     action: &M::Action,
     outcome: M::Outcome,
     env: &Environment,
-) -> Result<(), Failure> {
-    let mark = executor.mark(action, &outcome);
+) -> Result<(), ActionError> {
+    let probe_name = executor.probe(action, &outcome);
     let command = group.machine().resolve(action, outcome);
-    let command = command.ok_or_else(|| Failure("not yet".to_owned()))?;
+    let command = command.ok_or_else(|| ActionError("not yet".to_owned()))?;
     if env.faults.fires(failpoint::SLOW_PROPOSAL) {
         sleep(Duration::from_millis(env.random.below(SLOW_PROPOSAL_MS))).await;
     }
-    let again = env.faults.fires(failpoint::DOUBLE_PROPOSAL).then(|| command.clone());
-    let mut proposal = pin!(group.propose_rows(command));
-    let recorded = match proposal.as_mut().now_or_never() {
-        Some(recorded) => recorded,
+    let duplicate = env.faults.fires(failpoint::DOUBLE_PROPOSAL).then(|| command.clone());
+    let mut proposal = pin!(group.propose_bulk(command));
+    let result = match proposal.as_mut().now_or_never() {
+        Some(result) => result,
         // It has its place in the queue.
         None => {
-            let _until_decided = executor.proposed(action);
+            let _proposal_guard = executor.on_proposed(action);
             proposal.await
         }
     };
-    recorded.map_err(|error| Failure(error.to_string()))?;
-    if let Some(command) = again {
+    result.map_err(|error| ActionError(error.to_string()))?;
+    if let Some(command) = duplicate {
         // As one that was long on its way: much may have been written since.
         sleep(Duration::from_millis(env.random.below(SLOW_PROPOSAL_MS))).await;
-        group.propose_rows(command).await.map_err(|error| Failure(error.to_string()))?;
+        group.propose_bulk(command).await.map_err(|error| ActionError(error.to_string()))?;
     }
-    if !executor.comes_again(action) && group.actions().contains(action) {
-        return Err(Failure("what was recorded changed nothing".to_owned()));
+    if !executor.is_repeatable(action) && group.actions().contains(action) {
+        return Err(ActionError("what was recorded changed nothing".to_owned()));
     }
-    mark.into_iter().for_each(|mark| env.faults.seen(mark));
-    executor.recorded(action);
+    probe_name.into_iter().for_each(|probe_name| env.faults.hit(probe_name));
+    executor.on_committed(action);
     Ok(())
 }
 

@@ -7,110 +7,115 @@
 use std::collections::BTreeSet;
 
 use flotilla_proto::ctrl_v1::{
-    CancelMove, ChangeReplicas, Code, Directory, Drain, GroupRecord, GroupState, Join, Leave, Move, MoveMany,
-    NewGroup, Response,
+    CancelMove, ChangeReplicas, Code, Drain, GroupRecord, GroupState, Join, Leave, Move, MoveMany, NewGroup,
+    Registry, Response,
 };
 use flotilla_raft_store::Group;
-use flotilla_shardctrler::api::{Answer, Cause, ConfigAnswer, Query};
+use flotilla_shardctrler::api::{ChangeCause, ConfigLookup, Query, QueryResult};
 use flotilla_shardctrler::{ShardCtrler, placement, rebalance};
 use flotilla_types::{ConfigNum, GroupId, ShardId};
 
 use super::liveness::Liveness;
-use crate::replica::peers::Peers;
+use crate::replica::peers::GroupClient;
 
 /// Describes a node that is down.
-pub(super) fn silent(liveness: &Liveness, node: u64) -> String {
-    let seconds = liveness.silence(node).as_secs();
-    match liveness.is_heard(node) {
+pub(super) fn describe_down_node(liveness: &Liveness, node: u64) -> String {
+    let seconds = liveness.downtime(node).as_secs();
+    match liveness.has_recent_heartbeat(node) {
         true => format!("node {node} is heard, but has not answered at its address for {seconds} s"),
         false => format!("node {node} has not been heard for {seconds} s"),
     }
 }
 
 /// The first of these nodes that is of no use to a group, and why, if the others are no majority.
-fn missed(liveness: &Liveness, gid: u64, nodes: &[u64]) -> Option<(u64, String)> {
-    let lack = |&node: &u64| match liveness.has_stopped(node, gid) {
+fn quorum_blocker(liveness: &Liveness, gid: u64, nodes: &[u64]) -> Option<(u64, String)> {
+    let describe_if_down = |&node: &u64| match liveness.has_stopped(node, gid) {
         true => Some((node, format!("its replica on node {node} has stopped (see flotilla status)"))),
-        false => liveness.is_silent(node).then(|| (node, silent(liveness, node))),
+        false => liveness.is_down(node).then(|| (node, describe_down_node(liveness, node))),
     };
-    let away: Vec<_> = nodes.iter().filter_map(lack).collect();
-    let has_majority = 2 * (nodes.len() - away.len()) > nodes.len();
-    away.into_iter().next().filter(|_| !has_majority)
+    let down: Vec<_> = nodes.iter().filter_map(describe_if_down).collect();
+    let has_quorum = 2 * (nodes.len() - down.len()) > nodes.len();
+    down.into_iter().next().filter(|_| !has_quorum)
 }
 
 fn refused(machine: &ShardCtrler, message: String) -> Response {
-    let (config, revision) = (machine.latest().num, machine.directory().revision);
+    let (config, revision) = (machine.latest_config().num, machine.registry().revision);
     Response { code: Code::Refused.into(), message, config, revision, ..Response::default() }
 }
 
 /// Judges a wish by what the controller's leader hears of the nodes. What the state refuses anyway is left to it, and what it has done
 /// already, too: the same request may come again.
-pub type Check<W> = fn(&Liveness, &Group<ShardCtrler>, &W) -> Option<Response>;
+pub type AdmissionCheck<W> = fn(&Liveness, &Group<ShardCtrler>, &W) -> Option<Response>;
 
 /// Why new groups that somebody asks for could not begin just now: most nodes of one are silent. If they never came back, it could
 /// neither be changed nor leave. Or an old group without a majority would get shards, as all are made equal. What the state refuses
 /// anyway is left to it.
-pub fn cannot_begin(liveness: &Liveness, controller: &Group<ShardCtrler>, join: &Join) -> Option<Response> {
+pub fn check_join(liveness: &Liveness, controller: &Group<ShardCtrler>, join: &Join) -> Option<Response> {
     let machine = controller.machine();
-    let directory = machine.directory();
+    let registry = machine.registry();
     let is_new = |group: &&NewGroup| {
-        let known = directory.group(group.gid);
-        known.is_none_or(|known| known.state() == GroupState::TornDown)
-            && group.nodes.iter().all(|node| directory.node(*node).is_some())
+        let existing = registry.group(group.gid);
+        existing.is_none_or(|existing| existing.state() == GroupState::TornDown)
+            && group.nodes.iter().all(|node| registry.node(*node).is_some())
     };
     let mut new = join.groups.iter().filter(is_new);
-    if let Some((gid, (_, why))) =
-        new.find_map(|group| Some((group.gid, missed(liveness, group.gid, &group.nodes)?)))
+    if let Some((gid, (_, reason))) =
+        new.find_map(|group| Some((group.gid, quorum_blocker(liveness, group.gid, &group.nodes)?)))
     {
-        let message =
-            format!("nodes: group {gid} would have no majority: {why}; bring it back, or name other nodes");
+        let message = format!(
+            "nodes: group {gid} would have no majority: {reason}; bring it back, or name other nodes"
+        );
         return Some(refused(&machine, message));
     }
     if join.groups.is_empty() || !join.groups.iter().all(|group| is_new(&group)) {
         return None;
     }
-    let all = machine.live().map(|group| group.gid).chain(join.groups.iter().map(|group| group.gid));
-    let (gid, why) =
-        unable_to_take(liveness, &machine, &rebalance(&machine.latest().shards, &all.collect()))?;
+    let all = machine.live_groups().map(|group| group.gid).chain(join.groups.iter().map(|group| group.gid));
+    let (gid, reason) = target_without_quorum(
+        liveness,
+        &machine,
+        &rebalance(&machine.latest_config().shards, &all.collect()),
+    )?;
     let message = format!(
-        "groups: group {gid} would get shards, too, and has no majority: {why}; bring it back, or let it leave first"
+        "groups: group {gid} would get shards, too, and has no majority: {reason}; bring it back, or let it leave first"
     );
     Some(refused(&machine, message))
 }
 
 /// Why a shard that somebody moves could not arrive just now: most nodes of its new owner are silent.
-pub fn cannot_move(liveness: &Liveness, controller: &Group<ShardCtrler>, command: &Move) -> Option<Response> {
-    cannot_arrive(liveness, &controller.machine(), std::slice::from_ref(command))
+pub fn check_move(liveness: &Liveness, controller: &Group<ShardCtrler>, command: &Move) -> Option<Response> {
+    check_move_targets(liveness, &controller.machine(), std::slice::from_ref(command))
 }
 
 /// The same of several shards.
-pub fn cannot_move_many(
+pub fn check_move_many(
     liveness: &Liveness,
     controller: &Group<ShardCtrler>,
     command: &MoveMany,
 ) -> Option<Response> {
     let machine = controller.machine();
-    if command.base != machine.latest().num {
+    if command.base != machine.latest_config().num {
         return None;
     }
-    cannot_arrive(liveness, &machine, &command.moves)
+    check_move_targets(liveness, &machine, &command.moves)
 }
 
-fn cannot_arrive(liveness: &Liveness, machine: &ShardCtrler, moves: &[Move]) -> Option<Response> {
-    let mut owners = machine.latest().shards.clone();
-    for one in moves {
-        *owners.get_mut(one.shard as usize)? = one.gid;
+fn check_move_targets(liveness: &Liveness, machine: &ShardCtrler, moves: &[Move]) -> Option<Response> {
+    let mut owners = machine.latest_config().shards.clone();
+    for shard_move in moves {
+        *owners.get_mut(shard_move.shard as usize)? = shard_move.gid;
     }
-    let (gid, why) = unable_to_take(liveness, machine, &owners)?;
-    let message =
-        format!("gid: group {gid} has no majority: {why}; bring it back, or name another group that has one");
+    let (gid, reason) = target_without_quorum(liveness, machine, &owners)?;
+    let message = format!(
+        "gid: group {gid} has no majority: {reason}; bring it back, or name another group that has one"
+    );
     Some(refused(machine, message))
 }
 
 /// Why there is no move to take back: the shard's owner serves it. The state knows that only once *all* shards of that group have come to
 /// rest; what it refuses anyway is left to it.
-pub async fn cannot_cancel(
-    peers: &Peers,
+pub async fn check_cancel_move(
+    peers: &GroupClient,
     controller: &Group<ShardCtrler>,
     request_id: u64,
     command: &CancelMove,
@@ -119,21 +124,21 @@ pub async fn cannot_cancel(
     controller.read(Query::Config(None)).await.ok()?;
     let machine = controller.machine();
     // Whoever repeats a request gets its answer, though the shard has come to rest by now.
-    if machine.has_answered(request_id) {
+    if machine.has_cached_response(request_id) {
         return None;
     }
-    let (latest, shard) = (machine.latest(), ShardId(command.shard));
+    let (latest, shard) = (machine.latest_config(), ShardId(command.shard));
     let gid = latest.owner(shard);
-    if gid == GroupId::NOBODY {
+    if gid == GroupId::UNASSIGNED {
         return None;
     }
     let owned = |num| {
         let found = controller.read_local(Query::Config(Some(ConfigNum(num))));
-        matches!(found, Ok(Answer::Config(ConfigAnswer::Found(config))) if config.owner(shard) == gid)
+        matches!(found, Ok(QueryResult::Config(ConfigLookup::Found(config))) if config.owner(shard) == gid)
     };
     // Whoever has not heard of the move yet may still serve the shard from an earlier stay.
-    let has_come = |served: ConfigNum| (served.get()..latest.num).all(&owned);
-    peers.serves(gid, latest.number(), shard, has_come).await.then(|| {
+    let has_arrived = |served: ConfigNum| (served.get()..latest.num).all(&owned);
+    peers.is_serving(gid, latest.number(), shard, has_arrived).await.then(|| {
         let message = format!(
             "shard: {shard} is not moving: group {gid} serves it; to give it to another one: flotilla ctl move {shard} GID"
         );
@@ -142,102 +147,111 @@ pub async fn cannot_cancel(
 }
 
 /// Why the shards of groups that somebody lets go could not arrive just now.
-pub fn cannot_leave(
+pub fn check_leave(
     liveness: &Liveness,
     controller: &Group<ShardCtrler>,
     command: &Leave,
 ) -> Option<Response> {
     let machine = controller.machine();
-    let mut stay: BTreeSet<u64> = machine.live().map(|group| group.gid).collect();
-    if !command.gids.iter().all(|gid| stay.remove(gid)) {
+    let mut remaining: BTreeSet<u64> = machine.live_groups().map(|group| group.gid).collect();
+    if !command.gids.iter().all(|gid| remaining.remove(gid)) {
         return None;
     }
-    let owners = rebalance(&machine.latest().shards, &stay);
-    let (gid, why) = unable_to_take(liveness, &machine, &owners)?;
+    let owners = rebalance(&machine.latest_config().shards, &remaining);
+    let (gid, reason) = target_without_quorum(liveness, &machine, &owners)?;
     let message = format!(
-        "gids: group {gid} would get shards and has no majority: {why}; bring it back, or let it leave, too"
+        "gids: group {gid} would get shards and has no majority: {reason}; bring it back, or let it leave, too"
     );
     Some(refused(&machine, message))
 }
 
 /// A group that would get a shard if these were the owners, though it has no majority, and why it has none.
-fn unable_to_take(liveness: &Liveness, machine: &ShardCtrler, owners: &[u64]) -> Option<(u64, String)> {
-    let changed = owners.iter().zip(&machine.latest().shards).filter(|(next, now)| next != now);
-    let takers: BTreeSet<u64> = changed.map(|(next, _)| *next).collect();
-    takers.into_iter().find_map(|gid| {
-        let group = machine.directory().group(gid).filter(|group| group.state() == GroupState::Live)?;
-        Some((gid, without_majority(liveness, machine.directory(), group)?))
+fn target_without_quorum(
+    liveness: &Liveness,
+    machine: &ShardCtrler,
+    owners: &[u64],
+) -> Option<(u64, String)> {
+    let changed =
+        owners.iter().zip(&machine.latest_config().shards).filter(|(next, current)| next != current);
+    let targets: BTreeSet<u64> = changed.map(|(next, _)| *next).collect();
+    targets.into_iter().find_map(|gid| {
+        let group = machine.registry().group(gid).filter(|group| group.state() == GroupState::Live)?;
+        Some((gid, no_quorum_reason(liveness, machine.registry(), group)?))
     })
 }
 
 /// Why a group has no majority just now; none: it has one.
-fn without_majority(liveness: &Liveness, directory: &Directory, group: &GroupRecord) -> Option<String> {
+fn no_quorum_reason(liveness: &Liveness, registry: &Registry, group: &GroupRecord) -> Option<String> {
     let nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.node).collect();
-    if let Some((_, why)) = missed(liveness, group.gid, &nodes) {
-        return Some(why);
+    if let Some((_, reason)) = quorum_blocker(liveness, group.gid, &nodes) {
+        return Some(reason);
     }
     // Replicas on new disks are heard, and have no vote until a majority of the old ones gives it to them.
-    let wiped = group.change.as_ref().filter(|change| group.initialised && change.cause() == Cause::Wiped)?;
-    let has_majority = placement::can_end(directory, group, |node| !liveness.is_silent(node));
-    (!has_majority).then(|| format!("too few others are left, and node {} has lost its disk", wiped.joins))
+    let wiped =
+        group.change.as_ref().filter(|change| group.initialised && change.cause() == ChangeCause::Wiped)?;
+    let has_quorum = placement::can_complete(registry, group, |node| !liveness.is_down(node));
+    (!has_quorum)
+        .then(|| format!("too few others are left, and node {} has lost its disk", wiped.adding_node))
 }
 
 /// Why a change of a group's replicas that somebody asks for would do harm just now; what the state says of it is not looked at.
 /// (If it comes to pass all the same, the group's leader waits until it does none.)
-pub fn harm(
+pub fn check_change_replicas(
     liveness: &Liveness,
     controller: &Group<ShardCtrler>,
     change: &ChangeReplicas,
 ) -> Option<Response> {
     let machine = controller.machine();
-    let directory = machine.directory();
-    let group = directory.group(change.gid)?;
+    let registry = machine.registry();
+    let group = registry.group(change.gid)?;
     let (gid, add, remove) = (change.gid, change.add, change.remove);
-    if add != 0 && directory.node(add).is_some() && !group.is_on(add) && liveness.is_silent(add) {
-        let message = format!("add: {}; bring it back, or name another one", silent(liveness, add));
+    if add != 0 && registry.node(add).is_some() && !group.has_replica_on(add) && liveness.is_down(add) {
+        let message =
+            format!("add: {}; bring it back, or name another one", describe_down_node(liveness, add));
         return Some(refused(&machine, message));
     }
     // One that is under way may still be taken back.
     if group.change.is_none()
-        && let Some(why) = without_majority(liveness, directory, group)
+        && let Some(reason) = no_quorum_reason(liveness, registry, group)
     {
-        let message = format!("gid: group {gid} has no majority that could change it: {why}; bring it back");
+        let message =
+            format!("gid: group {gid} has no majority that could change it: {reason}; bring it back");
         return Some(refused(&machine, message));
     }
-    if add != 0 || !group.is_on(remove) || group.replicas.len() == 1 {
+    if add != 0 || !group.has_replica_on(remove) || group.replicas.len() == 1 {
         return None;
     }
-    let stay: Vec<u64> =
+    let remaining: Vec<u64> =
         group.replicas.iter().map(|replica| replica.node).filter(|node| *node != remove).collect();
-    let (first, why) = missed(liveness, gid, &stay)?;
+    let (first, reason) = quorum_blocker(liveness, gid, &remaining)?;
     let message = format!(
-        "remove: without node {remove} group {gid} would have no majority: {why}; bring it back, or remove that replica instead: \
+        "remove: without node {remove} group {gid} would have no majority: {reason}; bring it back, or remove that replica instead: \
          flotilla ctl remove-replica {gid} {first}"
     );
     Some(refused(&machine, message))
 }
 
 /// Why a node that somebody drains could not be emptied just now: whoever could take one of its replicas is silent.
-pub fn cannot_drain(
+pub fn check_drain(
     liveness: &Liveness,
     controller: &Group<ShardCtrler>,
     command: &Drain,
 ) -> Option<Response> {
     let machine = controller.machine();
-    let (directory, node) = (machine.directory(), command.node);
-    if command.undo || directory.node(node)?.drained {
+    let (registry, node) = (machine.registry(), command.node);
+    if command.undo || registry.node(node)?.drained {
         return None;
     }
-    let there = directory.groups.iter().filter(|group| group.state() != GroupState::TornDown);
-    let (gid, taker) = there.filter(|group| group.is_on(node)).find_map(|group| {
-        let takers: Vec<u64> = directory.takers(group).map(|record| record.node).collect();
-        let nobody = takers.iter().all(|taker| liveness.is_silent(*taker));
-        takers.first().filter(|_| nobody).map(|taker| (group.gid, *taker))
+    let active_groups = registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
+    let (gid, candidate) = active_groups.filter(|group| group.has_replica_on(node)).find_map(|group| {
+        let candidates: Vec<u64> = registry.candidate_nodes(group).map(|record| record.node).collect();
+        let all_down = candidates.iter().all(|candidate| liveness.is_down(*candidate));
+        candidates.first().filter(|_| all_down).map(|candidate| (group.gid, *candidate))
     })?;
     let message = format!(
         "node: no node that is in touch can take the replica of group {gid} on node {node}: {}; bring it back, or start another node, and retry, \
          or give the replica up first: flotilla ctl remove-replica {gid} {node}",
-        silent(liveness, taker)
+        describe_down_node(liveness, candidate)
     );
     Some(refused(&machine, message))
 }

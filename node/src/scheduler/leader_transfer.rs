@@ -4,24 +4,25 @@
 
 use std::time::Duration;
 
-use flotilla_env::leader::{Miss, find_leader};
+use flotilla_env::leader::{FailedAttempt, find_leader};
 use flotilla_proto::ctrl_v1::{
-    Code, GroupRecord, GroupState, HandOverRequest, HandOverResponse, Response, TransferLeaderRequest,
+    Code, GroupRecord, GroupState, Response, TransferLeaderRequest, TransferLocalLeaderRequest,
+    TransferLocalLeaderResponse,
 };
-use flotilla_raft_store::{Group, MemberError};
+use flotilla_raft_store::{Group, MembershipError};
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_types::{MemberId, NodeId, StateMachine};
 use tokio::time::{Instant, sleep};
 
 use super::Scheduler;
-use super::admission::silent;
-use crate::replica::{Hosted, Replicas};
+use super::admission::describe_down_node;
+use crate::replica::{HostedReplica, Replicas};
 
 /// How long a transfer is tried that is refused: the group may be new, or between two leaders. Less than a client waits for its
 /// first answer.
-const REFUSED_MAX: Duration = Duration::from_secs(1);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two tries.
-const REFUSED_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Why another replica does not lead, in words.
 #[derive(Debug, thiserror::Error)]
@@ -35,30 +36,36 @@ pub enum TransferError {
 }
 
 /// Makes the replica of a group on `node` its leader.
-pub async fn carry_out(scheduler: &Scheduler, group: &GroupRecord, node: u64) -> Result<(), TransferError> {
+pub async fn transfer_to_node(
+    scheduler: &Scheduler,
+    group: &GroupRecord,
+    node: u64,
+) -> Result<(), TransferError> {
     let replica = group.replicas.iter().find(|replica| replica.node == node);
     let Some(member) = replica.map(|replica| replica.member) else {
         return Err(TransferError::Refused("it has no replica there".to_owned()));
     };
-    let request = HandOverRequest { gid: group.gid, incarnation: group.incarnation, member };
+    let request = TransferLocalLeaderRequest { gid: group.gid, incarnation: group.incarnation, member };
     let replicas = group.replicas.iter().map(|replica| replica.node);
     let candidates = scheduler.liveness.leader(group).into_iter().chain(replicas).collect();
-    let attempt = |asked: u64| async move {
-        let known = scheduler.topology.now();
-        let address = known.address(NodeId(asked)).ok_or(Miss::new(None))?;
-        match scheduler.controller.hand_over(address, request).await {
-            Ok(answer) if answer.done || !answer.elsewhere => Ok(answer),
-            Ok(answer) => Err(Miss { error: None, hint: Some(answer.leader_node).filter(|node| *node != 0) }),
-            Err(status) => Err(Miss::new(Some(format!("node {asked}: {}", status.message())))),
+    let attempt = |candidate: u64| async move {
+        let cached = scheduler.topology.current();
+        let address = cached.address(NodeId(candidate)).ok_or(FailedAttempt::new(None))?;
+        match scheduler.controller.transfer_local_leader(address, request).await {
+            Ok(response) if response.done || !response.not_leader => Ok(response),
+            Ok(response) => {
+                Err(FailedAttempt { error: None, hint: Some(response.leader_node).filter(|node| *node != 0) })
+            }
+            Err(status) => Err(FailedAttempt::new(Some(format!("node {candidate}: {}", status.message())))),
         }
     };
     match find_leader(candidates, attempt).await {
-        Ok((_, answer)) if answer.done => {
-            scheduler.liveness.moved(group.gid, node);
+        Ok((_, response)) if response.done => {
+            scheduler.liveness.record_transfer(group.gid, node);
             Ok(())
         }
-        Ok((_, answer)) if answer.tried => Err(TransferError::TimedOut(answer.refusal)),
-        Ok((_, answer)) => Err(TransferError::Refused(answer.refusal)),
+        Ok((_, response)) if response.timed_out => Err(TransferError::TimedOut(response.refusal)),
+        Ok((_, response)) => Err(TransferError::Refused(response.refusal)),
         Err(errors) => {
             let last = errors.into_iter().flatten().next_back();
             Err(TransferError::Refused(last.unwrap_or_else(|| "nobody leads it".to_owned())))
@@ -67,47 +74,47 @@ pub async fn carry_out(scheduler: &Scheduler, group: &GroupRecord, node: u64) ->
 }
 
 /// Makes another replica lead a group, on the word of the controller's leader.
-pub async fn by_request(
+pub async fn handle_request(
     scheduler: &Scheduler,
     controller: &Group<ShardCtrler>,
     request: &TransferLeaderRequest,
 ) -> Response {
     let machine = controller.machine();
-    let directory = machine.directory();
+    let registry = machine.registry();
     let (gid, node) = (request.gid, request.node);
-    let answer = |code: Code, message: String| Response {
+    let respond = |code: Code, message: String| Response {
         code: code.into(),
         message,
-        config: machine.latest().num,
-        revision: directory.revision,
+        config: machine.latest_config().num,
+        revision: registry.revision,
         ..Response::default()
     };
-    let group = directory.group(gid).filter(|group| group.state() != GroupState::TornDown);
+    let group = registry.group(gid).filter(|group| group.state() != GroupState::TornDown);
     let Some(group) = group else {
-        return answer(Code::NotFound, format!("gid: there is no group {gid}; see flotilla ctl groups"));
+        return respond(Code::NotFound, format!("gid: there is no group {gid}; see flotilla ctl groups"));
     };
     if let Err((code, message)) =
-        check(scheduler, directory.node(node).map(|record| record.drained), group, node)
+        check_target_node(scheduler, registry.node(node).map(|record| record.drained), group, node)
     {
-        return answer(code, message);
+        return respond(code, message);
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let outcome = loop {
-        match carry_out(scheduler, group, node).await {
-            Err(TransferError::Refused(_)) if began.elapsed() < REFUSED_MAX => sleep(REFUSED_PAUSE).await,
+        match transfer_to_node(scheduler, group, node).await {
+            Err(TransferError::Refused(_)) if started.elapsed() < RETRY_TIMEOUT => sleep(RETRY_DELAY).await,
             outcome => break outcome,
         }
     };
     match outcome {
         Ok(()) => {
-            scheduler.liveness.hold(gid);
-            answer(Code::Ok, String::new())
+            scheduler.liveness.pin_leader(gid);
+            respond(Code::Ok, String::new())
         }
-        Err(why) => answer(Code::Refused, format!("group {gid} is not led from node {node}: {why}")),
+        Err(reason) => respond(Code::Refused, format!("group {gid} is not led from node {node}: {reason}")),
     }
 }
 
-fn check(
+fn check_target_node(
     scheduler: &Scheduler,
     drained: Option<bool>,
     group: &GroupRecord,
@@ -124,57 +131,75 @@ fn check(
         }
         Some(false) => {}
     }
-    if !group.is_on(node) {
-        let on: Vec<String> = group.replicas.iter().map(|replica| replica.node.to_string()).collect();
+    if !group.has_replica_on(node) {
+        let hosts: Vec<String> = group.replicas.iter().map(|replica| replica.node.to_string()).collect();
         let message = format!(
             "node: group {gid} has no replica on node {node}; name one of {}, or add one: flotilla ctl add-replica {gid} {node}",
-            on.join(", ")
+            hosts.join(", ")
         );
         return Err((Code::NotFound, message));
     }
-    if scheduler.liveness.is_silent(node) {
+    if scheduler.liveness.is_down(node) {
         return Err((
             Code::Refused,
-            format!("node: {}; bring it back, or name another one", silent(&scheduler.liveness, node)),
+            format!(
+                "node: {}; bring it back, or name another one",
+                describe_down_node(&scheduler.liveness, node)
+            ),
         ));
     }
     Ok(())
 }
 
 /// Hands over a group that this node leads.
-pub async fn hand_over(replicas: &Replicas, request: &HandOverRequest) -> HandOverResponse {
-    let life = (request.gid, request.incarnation);
-    let hosted = replicas.all().into_iter().find(|(id, _)| (id.gid.get(), id.incarnation.get()) == life);
+pub async fn transfer_local_leader(
+    replicas: &Replicas,
+    request: &TransferLocalLeaderRequest,
+) -> TransferLocalLeaderResponse {
+    let incarnation = (request.gid, request.incarnation);
+    let hosted =
+        replicas.all().into_iter().find(|(id, _)| (id.gid.get(), id.incarnation.get()) == incarnation);
     match hosted.map(|(_, hosted)| hosted) {
-        Some(Hosted::Controller(group)) => hand(&group, request.member).await,
-        Some(Hosted::Shards(group)) => hand(&group, request.member).await,
-        None => elsewhere(None),
+        Some(HostedReplica::Controller(group)) => transfer_to_member(&group, request.member).await,
+        Some(HostedReplica::Shards(group)) => transfer_to_member(&group, request.member).await,
+        None => redirect_response(None),
     }
 }
 
-async fn hand<M: StateMachine>(group: &Group<M>, member: u64) -> HandOverResponse {
-    let leads =
-        |leader: Option<flotilla_raft_store::Leader>| elsewhere(leader.map(|(_, peer)| peer.node.get()));
+async fn transfer_to_member<M: StateMachine>(group: &Group<M>, member: u64) -> TransferLocalLeaderResponse {
+    let redirect_to = |leader: Option<flotilla_raft_store::LeaderInfo>| {
+        redirect_response(leader.map(|(_, peer)| peer.node.get()))
+    };
     if !group.is_leader() {
         let done = group.leader().is_some_and(|(leader, _)| leader.get() == member);
-        return HandOverResponse { done, ..leads(group.leader()) };
+        return TransferLocalLeaderResponse { done, ..redirect_to(group.leader()) };
     }
-    let refused = |refusal: String| HandOverResponse { refusal, ..HandOverResponse::default() };
+    let refused =
+        |refusal: String| TransferLocalLeaderResponse { refusal, ..TransferLocalLeaderResponse::default() };
     let member = MemberId(member);
-    let done = if member.get() == 0 { group.hand_over().await } else { group.transfer_leader(member).await };
+    let done = if member.get() == 0 {
+        group.transfer_leader_to_best().await
+    } else {
+        group.transfer_leader(member).await
+    };
     let is_other = |(leader, _): (MemberId, _)| member.get() != 0 && leader != member;
     match done {
         // On a busy machine somebody else may have been elected meanwhile: that one is asked next.
-        Ok(true) if group.leader().is_some_and(is_other) => leads(group.leader()),
-        Ok(true) => HandOverResponse { done: true, ..HandOverResponse::default() },
-        Ok(false) => {
-            HandOverResponse { tried: true, ..refused("it did not take over in time; retry".to_owned()) }
-        }
-        Err(MemberError::NotLeader { leader }) => leads(leader),
+        Ok(true) if group.leader().is_some_and(is_other) => redirect_to(group.leader()),
+        Ok(true) => TransferLocalLeaderResponse { done: true, ..TransferLocalLeaderResponse::default() },
+        Ok(false) => TransferLocalLeaderResponse {
+            timed_out: true,
+            ..refused("it did not take over in time; retry".to_owned())
+        },
+        Err(MembershipError::NotLeader { leader }) => redirect_to(leader),
         Err(error) => refused(error.to_string()),
     }
 }
 
-fn elsewhere(leader: Option<u64>) -> HandOverResponse {
-    HandOverResponse { elsewhere: true, leader_node: leader.unwrap_or(0), ..HandOverResponse::default() }
+fn redirect_response(leader: Option<u64>) -> TransferLocalLeaderResponse {
+    TransferLocalLeaderResponse {
+        not_leader: true,
+        leader_node: leader.unwrap_or(0),
+        ..TransferLocalLeaderResponse::default()
+    }
 }

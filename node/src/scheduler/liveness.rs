@@ -7,134 +7,141 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{Beat, GroupRecord, beat};
+use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, node_heartbeat};
 use flotilla_raft_store::LEADER_LAG_MAX;
-use flotilla_shardctrler::leadership::Led;
+use flotilla_shardctrler::leader_balance::GroupLeader;
 use flotilla_shardctrler::placement::Health;
 use flotilla_types::GroupId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How long a node may be silent and still count as alive: a few beats.
-const AWAY_AFTER: Duration = Duration::from_secs(5);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a replica that did not take over is left in peace: each attempt costs its group a leader for a moment.
-const REST: Duration = Duration::from_secs(60);
+const TRANSFER_COOLDOWN: Duration = Duration::from_secs(60);
 /// How long beats may still tell of the time before a transfer: until the next one of every node, and one more for those under way.
-const OUTDATED_FOR: Duration = Duration::from_secs(2);
+const STALE_HEARTBEAT_WINDOW: Duration = Duration::from_secs(2);
 /// How long a leader that somebody asked for by hand stays where it is.
-const HOLD: Duration = Duration::from_secs(600);
+const LEADER_PIN_DURATION: Duration = Duration::from_secs(600);
 
 /// What was heard; cheap to clone.
 #[derive(Clone, Default)]
-pub struct Liveness(Arc<Mutex<Heard>>);
+pub struct Liveness(Arc<Mutex<LivenessState>>);
 
 #[derive(Default)]
-struct Heard {
+struct LivenessState {
     /// Since when this node leads the controller.
-    since: Option<Instant>,
-    nodes: BTreeMap<u64, (Instant, Beat)>,
+    leader_since: Option<Instant>,
+    nodes: BTreeMap<u64, (Instant, NodeHeartbeat)>,
     /// What those beats say that their nodes lead: gid, incarnation, node, and the place in the beat. Each look asks for the leader of every
     /// group several times.
-    claims: BTreeSet<(u64, u64, u64, usize)>,
+    leader_claims: BTreeSet<(u64, u64, u64, usize)>,
     /// Nodes that are heard and do not answer when they are called back ([`super::reachability`]), since when. That counts as silence.
-    unreached: BTreeMap<u64, Instant>,
-    held: BTreeMap<u64, Instant>,
+    unreachable: BTreeMap<u64, Instant>,
+    pinned_leaders: BTreeMap<u64, Instant>,
     /// When a group's leader was moved, and to which node.
-    moved: BTreeMap<u64, (Instant, u64)>,
+    recent_transfers: BTreeMap<u64, (Instant, u64)>,
     /// When a group's replica on a node was last asked to lead, in vain.
-    failed: BTreeMap<(u64, u64), Instant>,
+    failed_transfers: BTreeMap<(u64, u64), Instant>,
     obstacles: Vec<String>,
 }
 
-impl Heard {
-    fn silence(&self, node: u64) -> Duration {
-        let heard = self.nodes.get(&node).map(|(at, _)| *at).or(self.since);
-        let earliest = heard.iter().chain(self.unreached.get(&node)).min();
+impl LivenessState {
+    fn downtime(&self, node: u64) -> Duration {
+        let last_seen = self.nodes.get(&node).map(|(at, _)| *at).or(self.leader_since);
+        let earliest = last_seen.iter().chain(self.unreachable.get(&node)).min();
         earliest.map_or(Duration::ZERO, Instant::elapsed)
     }
 
     /// The beat of a node that is alive.
-    fn present(&self, node: u64) -> Option<&Beat> {
-        self.nodes.get(&node).filter(|(at, _)| at.elapsed() <= AWAY_AFTER).map(|(_, beat)| beat)
+    fn live_heartbeat(&self, node: u64) -> Option<&NodeHeartbeat> {
+        self.nodes
+            .get(&node)
+            .filter(|(at, _)| at.elapsed() <= HEARTBEAT_TIMEOUT)
+            .map(|(_, heartbeat)| heartbeat)
     }
 
     /// Who leads a group: of two who say so, the one of the later term.
-    fn leader(&self, gid: u64, incarnation: u64) -> Option<(u64, &beat::Group)> {
-        let claims = self.claims.range((gid, incarnation, 0, 0)..=(gid, incarnation, u64::MAX, usize::MAX));
-        let leads = claims.filter_map(|(.., node, at)| Some((*node, self.present(*node)?.groups.get(*at)?)));
-        leads.max_by_key(|(_, group)| group.term)
+    fn leader(&self, gid: u64, incarnation: u64) -> Option<(u64, &node_heartbeat::Group)> {
+        let claims =
+            self.leader_claims.range((gid, incarnation, 0, 0)..=(gid, incarnation, u64::MAX, usize::MAX));
+        let leaders = claims
+            .filter_map(|(.., node, index)| Some((*node, self.live_heartbeat(*node)?.groups.get(*index)?)));
+        leaders.max_by_key(|(_, group)| group.term)
     }
 }
 
-fn claims(beat: &Beat) -> impl Iterator<Item = (u64, u64, u64, usize)> {
-    let led = beat.groups.iter().enumerate().filter(|(_, group)| group.leads);
-    led.map(|(at, group)| (group.gid, group.incarnation, beat.node, at))
+fn leader_claims(heartbeat: &NodeHeartbeat) -> impl Iterator<Item = (u64, u64, u64, usize)> {
+    let led = heartbeat.groups.iter().enumerate().filter(|(_, group)| group.is_leader);
+    led.map(|(index, group)| (group.gid, group.incarnation, heartbeat.node, index))
 }
 
 impl Liveness {
     /// This node leads the controller from now on.
-    pub fn begin(&self) {
-        *self.0.lock() = Heard { since: Some(Instant::now()), ..Heard::default() };
+    pub fn reset(&self) {
+        *self.0.lock() = LivenessState { leader_since: Some(Instant::now()), ..LivenessState::default() };
     }
 
     /// A node was heard.
-    pub fn note(&self, beat: Beat) {
-        let mut heard = self.0.lock();
-        if let Some((_, before)) = heard.nodes.remove(&beat.node) {
-            for claim in claims(&before) {
-                heard.claims.remove(&claim);
+    pub fn record_heartbeat(&self, heartbeat: NodeHeartbeat) {
+        let mut state = self.0.lock();
+        if let Some((_, before)) = state.nodes.remove(&heartbeat.node) {
+            for claim in leader_claims(&before) {
+                state.leader_claims.remove(&claim);
             }
         }
-        heard.claims.extend(claims(&beat));
-        heard.nodes.insert(beat.node, (Instant::now(), beat));
+        state.leader_claims.extend(leader_claims(&heartbeat));
+        state.nodes.insert(heartbeat.node, (Instant::now(), heartbeat));
     }
 
     /// Whether a node has said lately that it is alive.
-    pub fn is_heard(&self, node: u64) -> bool {
-        self.0.lock().present(node).is_some()
+    pub fn has_recent_heartbeat(&self, node: u64) -> bool {
+        self.0.lock().live_heartbeat(node).is_some()
     }
 
     /// These nodes, and no others, did not answer when they were called back.
-    pub fn set_unreached(&self, nodes: impl Iterator<Item = u64>) {
-        let mut heard = self.0.lock();
-        let since = |node| (node, heard.unreached.get(&node).copied().unwrap_or_else(Instant::now));
-        heard.unreached = nodes.map(since).collect();
+    pub fn set_unreachable(&self, nodes: impl Iterator<Item = u64>) {
+        let mut state = self.0.lock();
+        let since = |node| (node, state.unreachable.get(&node).copied().unwrap_or_else(Instant::now));
+        state.unreachable = nodes.map(since).collect();
     }
 
     /// How long a node has been silent, or out of reach.
-    pub fn silence(&self, node: u64) -> Duration {
-        self.0.lock().silence(node)
+    pub fn downtime(&self, node: u64) -> Duration {
+        self.0.lock().downtime(node)
     }
 
     /// Whether a node has been silent, or out of reach, for too long to be asked for anything.
-    pub fn is_silent(&self, node: u64) -> bool {
-        self.silence(node) > AWAY_AFTER
+    pub fn is_down(&self, node: u64) -> bool {
+        self.downtime(node) > HEARTBEAT_TIMEOUT
     }
 
     /// Whether this node has led the controller for too short a time to know how these nodes are: some have yet to be heard.
-    pub fn is_early(&self, mut nodes: impl Iterator<Item = u64>) -> bool {
-        let heard = self.0.lock();
-        nodes.any(|node| !heard.nodes.contains_key(&node) && heard.silence(node) <= AWAY_AFTER)
+    pub fn is_warming_up(&self, mut nodes: impl Iterator<Item = u64>) -> bool {
+        let state = self.0.lock();
+        nodes.any(|node| !state.nodes.contains_key(&node) && state.downtime(node) <= HEARTBEAT_TIMEOUT)
     }
 
     /// How a node is, if it is given up after `lost_after` of silence (0: never).
     pub fn health(&self, node: u64, lost_after: Duration) -> Health {
-        let heard = self.0.lock();
-        match heard.silence(node) {
-            _ if heard.present(node).is_some() && !heard.unreached.contains_key(&node) => Health::Alive,
-            silence if !lost_after.is_zero() && silence >= lost_after => Health::Lost,
-            _ => Health::Away,
+        let state = self.0.lock();
+        match state.downtime(node) {
+            _ if state.live_heartbeat(node).is_some() && !state.unreachable.contains_key(&node) => {
+                Health::Alive
+            }
+            downtime if !lost_after.is_zero() && downtime >= lost_after => Health::Lost,
+            _ => Health::Suspect,
         }
     }
 
     /// Whether a node is about to stop.
     pub fn is_stopping(&self, node: u64) -> bool {
-        self.0.lock().present(node).is_some_and(|beat| beat.stopping)
+        self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.stopping)
     }
 
     /// Whether a node says that its replica of a group has stopped.
     pub fn has_stopped(&self, node: u64, gid: u64) -> bool {
-        self.0.lock().present(node).is_some_and(|beat| beat.stopped.contains(&gid))
+        self.0.lock().live_heartbeat(node).is_some_and(|heartbeat| heartbeat.stopped_gids.contains(&gid))
     }
 
     /// The node that leads a group, as far as was heard.
@@ -144,61 +151,73 @@ impl Liveness {
 
     /// Who leads each of these groups, and what that costs. Of a leader that was just moved beats are not believed: if only the old one's
     /// is new, nobody would lead, and a balance that is good would look uneven.
-    pub fn led<'g>(
+    pub fn leaders<'g>(
         &self,
         groups: impl Iterator<Item = &'g GroupRecord>,
         cost: impl Fn(&GroupRecord) -> Option<u64>,
-    ) -> BTreeMap<u64, Led> {
-        let heard = self.0.lock();
-        let led = |group: &GroupRecord| {
-            let node = match heard.moved.get(&group.gid) {
-                Some((at, node)) if at.elapsed() <= OUTDATED_FOR => *node,
-                _ => heard.leader(group.gid, group.incarnation)?.0,
+    ) -> BTreeMap<u64, GroupLeader> {
+        let state = self.0.lock();
+        let leader_of = |group: &GroupRecord| {
+            let node = match state.recent_transfers.get(&group.gid) {
+                Some((at, node)) if at.elapsed() <= STALE_HEARTBEAT_WINDOW => *node,
+                _ => state.leader(group.gid, group.incarnation)?.0,
             };
-            Some((group.gid, Led { node, load: cost(group) }))
+            Some((group.gid, GroupLeader { node, load: cost(group) }))
         };
-        groups.filter_map(led).collect()
+        groups.filter_map(leader_of).collect()
     }
 
     /// Whether the replica of a group on a node could lead it at once: its leader hears it, it is hardly behind, and it has not just
     /// failed to. None could while the leader brings a member up to date: that would begin anew.
-    pub fn is_fit(&self, group: &GroupRecord, node: u64) -> bool {
-        let heard = self.0.lock();
+    pub fn can_lead(&self, group: &GroupRecord, node: u64) -> bool {
+        let state = self.0.lock();
         let member = group.replicas.iter().find(|replica| replica.node == node).map(|replica| replica.member);
-        let Some((member, (_, leader))) = member.zip(heard.leader(group.gid, group.incarnation)) else {
+        let Some((member, (_, leader))) = member.zip(state.leader(group.gid, group.incarnation)) else {
             return false;
         };
-        let close = leader.lags.get(&member).is_some_and(|lag| *lag <= LEADER_LAG_MAX);
-        let rests = heard.failed.get(&(group.gid, node)).is_some_and(|at| at.elapsed() <= REST);
-        close && !rests && !leader.fills && heard.present(node).is_some_and(|beat| !beat.stopping)
+        let is_caught_up = leader.lags.get(&member).is_some_and(|lag| *lag <= LEADER_LAG_MAX);
+        let in_cooldown = state
+            .failed_transfers
+            .get(&(group.gid, node))
+            .is_some_and(|at| at.elapsed() <= TRANSFER_COOLDOWN);
+        is_caught_up
+            && !in_cooldown
+            && !leader.catching_up_member
+            && state.live_heartbeat(node).is_some_and(|heartbeat| !heartbeat.stopping)
     }
 
     /// A group's replica on a node was asked to lead and does.
-    pub fn moved(&self, gid: u64, node: u64) {
-        let mut heard = self.0.lock();
-        heard.moved.retain(|_, (at, _)| at.elapsed() <= OUTDATED_FOR);
-        heard.moved.insert(gid, (Instant::now(), node));
+    pub fn record_transfer(&self, gid: u64, node: u64) {
+        let mut state = self.0.lock();
+        state.recent_transfers.retain(|_, (at, _)| at.elapsed() <= STALE_HEARTBEAT_WINDOW);
+        state.recent_transfers.insert(gid, (Instant::now(), node));
     }
 
     /// A group's replica on a node was asked to lead and does not.
-    pub fn failed(&self, gid: u64, node: u64) {
-        let mut heard = self.0.lock();
-        heard.failed.retain(|_, at| at.elapsed() <= REST);
-        heard.failed.insert((gid, node), Instant::now());
+    pub fn record_failed_transfer(&self, gid: u64, node: u64) {
+        let mut state = self.0.lock();
+        state.failed_transfers.retain(|_, at| at.elapsed() <= TRANSFER_COOLDOWN);
+        state.failed_transfers.insert((gid, node), Instant::now());
     }
 
     /// Somebody asked for this group's leader: it stays for a while.
-    pub fn hold(&self, gid: u64) {
-        self.0.lock().held.insert(gid, Instant::now());
+    pub fn pin_leader(&self, gid: u64) {
+        self.0.lock().pinned_leaders.insert(gid, Instant::now());
     }
 
     /// The groups whose leaders stay: those that somebody asked for; and the controller, while its next leader would forget that, or for how
     /// long one of these nodes has been silent.
-    pub fn held(&self, mut nodes: impl Iterator<Item = u64>) -> BTreeSet<u64> {
-        let mut heard = self.0.lock();
-        heard.held.retain(|_, at| at.elapsed() <= HOLD);
-        let remembers = !heard.held.is_empty() || nodes.any(|node| heard.silence(node) > AWAY_AFTER);
-        heard.held.keys().copied().chain(remembers.then_some(GroupId::CONTROLLER.get())).collect()
+    pub fn pinned_groups(&self, mut nodes: impl Iterator<Item = u64>) -> BTreeSet<u64> {
+        let mut state = self.0.lock();
+        state.pinned_leaders.retain(|_, at| at.elapsed() <= LEADER_PIN_DURATION);
+        let pin_controller =
+            !state.pinned_leaders.is_empty() || nodes.any(|node| state.downtime(node) > HEARTBEAT_TIMEOUT);
+        state
+            .pinned_leaders
+            .keys()
+            .copied()
+            .chain(pin_controller.then_some(GroupId::CONTROLLER.get()))
+            .collect()
     }
 
     /// Why something that should be done cannot be.
@@ -208,10 +227,10 @@ impl Liveness {
 
     /// Takes note of it; says whether that is news.
     pub fn set_obstacles(&self, obstacles: &[String]) -> bool {
-        let mut heard = self.0.lock();
-        let news = heard.obstacles != obstacles;
-        heard.obstacles = obstacles.to_vec();
-        news
+        let mut state = self.0.lock();
+        let changed = state.obstacles != obstacles;
+        state.obstacles = obstacles.to_vec();
+        changed
     }
 }
 
@@ -222,104 +241,127 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_latest_word_of_a_living_node_says_who_leads() {
+    async fn leader_is_live_claimant_with_highest_term() {
         let liveness = Liveness::default();
-        let say = |node, gid, term, leads| {
-            let groups = vec![beat::Group { gid, term, leads, ..beat::Group::default() }];
-            liveness.note(Beat { node, groups, ..Beat::default() });
+        let send_heartbeat = |node, gid, term, leaders| {
+            let groups = vec![node_heartbeat::Group {
+                gid,
+                term,
+                is_leader: leaders,
+                ..node_heartbeat::Group::default()
+            }];
+            liveness.record_heartbeat(NodeHeartbeat { node, groups, ..NodeHeartbeat::default() });
         };
         let leader = || liveness.leader(&GroupRecord { gid: 7, ..GroupRecord::default() });
-        say(1, 7, 5, true);
-        say(2, 7, 4, true);
+        send_heartbeat(1, 7, 5, true);
+        send_heartbeat(2, 7, 4, true);
         assert_eq!(leader(), Some(1), "of the later term");
-        say(1, 8, 9, true);
+        send_heartbeat(1, 8, 9, true);
         assert_eq!(leader(), Some(2), "node 1 leads another group now");
-        tokio::time::advance(2 * AWAY_AFTER).await;
+        tokio::time::advance(2 * HEARTBEAT_TIMEOUT).await;
         assert_eq!(leader(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_that_was_moved_counts_at_its_new_node_until_beats_can_say_so() {
+    async fn recent_transfer_overrides_stale_heartbeats() {
         let liveness = Liveness::default();
-        let say = |node, term, leads| {
-            let groups = vec![beat::Group { gid: 7, term, leads, ..beat::Group::default() }];
-            liveness.note(Beat { node, groups, ..Beat::default() });
+        let send_heartbeat = |node, term, leaders| {
+            let groups = vec![node_heartbeat::Group {
+                gid: 7,
+                term,
+                is_leader: leaders,
+                ..node_heartbeat::Group::default()
+            }];
+            liveness.record_heartbeat(NodeHeartbeat { node, groups, ..NodeHeartbeat::default() });
         };
         let group = GroupRecord { gid: 7, ..GroupRecord::default() };
-        let leader = || liveness.led([&group].into_iter(), |_| None).get(&7).map(|led| led.node);
-        say(1, 5, true);
-        say(2, 5, false);
-        liveness.moved(7, 2);
+        let leader = || liveness.leaders([&group].into_iter(), |_| None).get(&7).map(|led| led.node);
+        send_heartbeat(1, 5, true);
+        send_heartbeat(2, 5, false);
+        liveness.record_transfer(7, 2);
         assert_eq!(leader(), Some(2), "both beats are old");
-        say(1, 6, false);
+        send_heartbeat(1, 6, false);
         assert_eq!(leader(), Some(2), "one is");
-        tokio::time::advance(OUTDATED_FOR + Duration::from_millis(1)).await;
-        say(3, 7, true);
+        tokio::time::advance(STALE_HEARTBEAT_WINDOW + Duration::from_millis(1)).await;
+        send_heartbeat(3, 7, true);
         assert_eq!(leader(), Some(3), "beats count again");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_leader_waits_for_all_nodes_but_not_for_long() {
+    async fn warm_up_ends_when_all_nodes_report_or_time_out() {
         let liveness = Liveness::default();
-        liveness.begin();
-        liveness.note(Beat { node: 1, ..Beat::default() });
-        assert!(!liveness.is_early(1..=1) && liveness.is_early(1..=2));
-        tokio::time::advance(2 * AWAY_AFTER).await;
-        assert!(!liveness.is_early(1..=2), "node 2 is silent");
+        liveness.reset();
+        liveness.record_heartbeat(NodeHeartbeat { node: 1, ..NodeHeartbeat::default() });
+        assert!(!liveness.is_warming_up(1..=1) && liveness.is_warming_up(1..=2));
+        tokio::time::advance(2 * HEARTBEAT_TIMEOUT).await;
+        assert!(!liveness.is_warming_up(1..=2), "node 2 is silent");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_controller_stays_while_its_leader_has_something_to_remember() {
+    async fn controller_leader_is_pinned_while_it_tracks_pins_or_down_nodes() {
         let liveness = Liveness::default();
-        liveness.begin();
-        assert_eq!(liveness.held(1..=2), BTreeSet::new());
-        liveness.hold(7);
-        assert_eq!(liveness.held(1..=2), [0, 7].into());
-        tokio::time::advance(2 * HOLD).await;
-        liveness.note(Beat { node: 1, ..Beat::default() });
-        assert_eq!(liveness.held(1..=1), BTreeSet::new());
-        assert_eq!(liveness.held(1..=2), [0].into(), "node 2 is silent");
+        liveness.reset();
+        assert_eq!(liveness.pinned_groups(1..=2), BTreeSet::new());
+        liveness.pin_leader(7);
+        assert_eq!(liveness.pinned_groups(1..=2), [0, 7].into());
+        tokio::time::advance(2 * LEADER_PIN_DURATION).await;
+        liveness.record_heartbeat(NodeHeartbeat { node: 1, ..NodeHeartbeat::default() });
+        assert_eq!(liveness.pinned_groups(1..=1), BTreeSet::new());
+        assert_eq!(liveness.pinned_groups(1..=2), [0].into(), "node 2 is silent");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_stays_while_it_fills_a_member() {
+    async fn no_transfer_while_leader_catches_up_a_member() {
         let liveness = Liveness::default();
         let replicas = vec![Replica { node: 2, member: 12, ..Replica::default() }];
         let group = GroupRecord { gid: 7, replicas, ..GroupRecord::default() };
-        liveness.note(Beat { node: 2, ..Beat::default() });
-        for fills in [false, true] {
-            let own =
-                beat::Group { gid: 7, leads: true, lags: [(12, 0)].into(), fills, ..beat::Group::default() };
-            liveness.note(Beat { node: 1, groups: vec![own], ..Beat::default() });
-            assert_eq!(liveness.is_fit(&group, 2), !fills);
+        liveness.record_heartbeat(NodeHeartbeat { node: 2, ..NodeHeartbeat::default() });
+        for is_catching_up_member in [false, true] {
+            let own = node_heartbeat::Group {
+                gid: 7,
+                is_leader: true,
+                lags: [(12, 0)].into(),
+                catching_up_member: is_catching_up_member,
+                ..node_heartbeat::Group::default()
+            };
+            liveness.record_heartbeat(NodeHeartbeat {
+                node: 1,
+                groups: vec![own],
+                ..NodeHeartbeat::default()
+            });
+            assert_eq!(liveness.can_lead(&group, 2), !is_catching_up_member);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_did_not_take_over_is_not_asked_again_at_once() {
+    async fn failed_transfer_target_gets_cooldown() {
         let liveness = Liveness::default();
         let replicas = [1, 2, 3].map(|node| Replica { node, member: 10 + node, ..Replica::default() });
         let group = GroupRecord { gid: 7, replicas: replicas.into(), ..GroupRecord::default() };
-        let hear = || {
+        let send_heartbeats = || {
             for node in 1..=3 {
                 let lags = [(12, 0), (13, 5)].into();
-                let own = beat::Group {
+                let own = node_heartbeat::Group {
                     gid: 7,
                     member: 10 + node,
-                    leads: node == 1,
+                    is_leader: node == 1,
                     lags,
-                    ..beat::Group::default()
+                    ..node_heartbeat::Group::default()
                 };
-                liveness.note(Beat { node, groups: vec![own], ..Beat::default() });
+                liveness.record_heartbeat(NodeHeartbeat {
+                    node,
+                    groups: vec![own],
+                    ..NodeHeartbeat::default()
+                });
             }
         };
-        hear();
-        assert!(liveness.is_fit(&group, 2) && liveness.is_fit(&group, 3));
-        liveness.failed(7, 2);
-        assert!(!liveness.is_fit(&group, 2));
-        assert!(liveness.is_fit(&group, 3), "another one may lead");
-        tokio::time::advance(REST + Duration::from_secs(1)).await;
-        hear();
-        assert!(liveness.is_fit(&group, 2), "it had time to recover");
+        send_heartbeats();
+        assert!(liveness.can_lead(&group, 2) && liveness.can_lead(&group, 3));
+        liveness.record_failed_transfer(7, 2);
+        assert!(!liveness.can_lead(&group, 2));
+        assert!(liveness.can_lead(&group, 3), "another one may lead");
+        tokio::time::advance(TRANSFER_COOLDOWN + Duration::from_secs(1)).await;
+        send_heartbeats();
+        assert!(liveness.can_lead(&group, 2), "it had time to recover");
     }
 }

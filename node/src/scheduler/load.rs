@@ -8,44 +8,44 @@ use std::time::Duration;
 use flotilla_proto::ctrl_v1::{ReportLoadsRequest, ShardLoad};
 use flotilla_proto::kv_v1::{ShardPhase, ShardStatus};
 use flotilla_raft_store::{ReplicaId, Store};
-use flotilla_shardkv::api::{Answer, Query};
+use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::ShardId;
 use flotilla_types::limits::SHARDS_MAX;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use crate::controller::client::ControllerClient;
-use crate::replica::{Hosted, Replicas};
+use crate::replica::{HostedReplica, Replicas};
 
 /// How often operations are taken into the averages.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A report is sent with every so many samples.
-const SAMPLES: u32 = 5;
+const SAMPLES_PER_REPORT: u32 = 5;
 /// What is older than this counts for little.
-const MEMORY: Duration = Duration::from_secs(30);
+const EWMA_WINDOW: Duration = Duration::from_secs(30);
 
 /// Counters and averages; cheap to clone.
 #[derive(Clone)]
-pub struct Loads(Arc<Inner>);
+pub struct LoadTracker(Arc<Inner>);
 
 struct Inner {
-    counts: Vec<Count>,
+    counts: Vec<OpCounters>,
     /// How many of them may be more than nothing: most clusters have a few shards.
     used: AtomicUsize,
     total: AtomicU64,
-    rates: Mutex<Vec<Rate>>,
+    rates: Mutex<Vec<OpRate>>,
 }
 
 /// Operations on one shard since the last sample.
 #[derive(Default)]
-struct Count {
+struct OpCounters {
     reads: AtomicU64,
     writes: AtomicU64,
 }
 
 /// Operations a second on one shard, on average.
 #[derive(Clone, Copy, Default)]
-struct Rate {
+struct OpRate {
     reads: f64,
     writes: f64,
     /// In the last sample.
@@ -54,16 +54,16 @@ struct Rate {
     age: Option<f64>,
 }
 
-impl Default for Loads {
+impl Default for LoadTracker {
     fn default() -> Self {
-        let counts = (0..SHARDS_MAX).map(|_| Count::default()).collect();
-        let rates = Mutex::new(vec![Rate::default(); SHARDS_MAX as usize]);
+        let counts = (0..SHARDS_MAX).map(|_| OpCounters::default()).collect();
+        let rates = Mutex::new(vec![OpRate::default(); SHARDS_MAX as usize]);
         Self(Arc::new(Inner { counts, used: AtomicUsize::new(0), total: AtomicU64::new(0), rates }))
     }
 }
 
 impl Inner {
-    fn use_to(&self, end: usize) {
+    fn extend_used(&self, end: usize) {
         // Read first: each operation comes here.
         if self.used.load(Ordering::Relaxed) < end {
             self.used.fetch_max(end, Ordering::AcqRel);
@@ -71,27 +71,27 @@ impl Inner {
     }
 }
 
-impl Loads {
+impl LoadTracker {
     /// An operation on a shard arrived; a page of a scan is one that does not write.
-    pub fn count(&self, shard: ShardId, writes: bool) {
+    pub fn record_op(&self, shard: ShardId, is_write: bool) {
         self.0.total.fetch_add(1, Ordering::Relaxed);
         let shard = shard.get() as usize;
         if let Some(count) = self.0.counts.get(shard) {
-            self.0.use_to(shard + 1);
-            let count = if writes { &count.writes } else { &count.reads };
+            self.0.extend_used(shard + 1);
+            let count = if is_write { &count.writes } else { &count.reads };
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// How many operations have arrived on this node.
-    pub fn total(&self) -> u64 {
+    pub fn total_ops(&self) -> u64 {
         self.0.total.load(Ordering::Relaxed)
     }
 
     /// Takes what was counted in the time since the last sample into the averages.
-    pub fn sample(&self, time: Duration) {
-        let seconds = time.as_secs_f64().max(0.001);
-        let weight = 1.0 - (-seconds / MEMORY.as_secs_f64()).exp();
+    pub fn sample(&self, elapsed: Duration) {
+        let seconds = elapsed.as_secs_f64().max(0.001);
+        let weight = 1.0 - (-seconds / EWMA_WINDOW.as_secs_f64()).exp();
         let mut rates = self.0.rates.lock();
         for (rate, count) in rates.iter_mut().zip(&self.0.counts).take(self.0.used.load(Ordering::Acquire)) {
             let [reads, writes] =
@@ -107,43 +107,50 @@ impl Loads {
     }
 
     /// This node's leaders have these shards now. Those that are new are counted from here on, and the others no longer.
-    pub fn lead(&self, shards: &BTreeSet<u32>) {
-        self.0.use_to(shards.last().map_or(0, |last| *last as usize + 1));
+    pub fn set_led_shards(&self, shards: &BTreeSet<u32>) {
+        self.0.extend_used(shards.last().map_or(0, |last| *last as usize + 1));
         let used = self.0.used.load(Ordering::Acquire);
         for (rate, shard) in self.0.rates.lock().iter_mut().zip(0..).take(used) {
             rate.age = shards.contains(&shard).then(|| rate.age.unwrap_or(0.0));
         }
     }
 
-    fn of(&self, shard: ShardId) -> Rate {
+    fn shard_rate(&self, shard: ShardId) -> OpRate {
         self.0.rates.lock().get(shard.get() as usize).copied().unwrap_or_default()
     }
 
     /// Operations a second, on average; none: it was not counted here for a whole sample yet.
     pub fn rate(&self, shard: ShardId) -> Option<f64> {
-        let rate = self.of(shard);
+        let rate = self.shard_rate(shard);
         rate.age.is_some_and(|age| age > 0.0).then_some(rate.reads + rate.writes)
     }
 
     /// Writes a second just now, or on average if that is more.
     pub fn write_rate(&self, shard: ShardId) -> f64 {
-        let Rate { writes, latest_writes, .. } = self.of(shard);
+        let OpRate { writes, latest_writes, .. } = self.shard_rate(shard);
         latest_writes.max(writes)
     }
 }
 
 /// Runs until the node stops.
-pub async fn report_loads(loads: Loads, replicas: Replicas, controller: ControllerClient, store: Arc<Store>) {
-    let mut before = Instant::now();
-    for turn in 1u32.. {
-        sleep_until(store.moment_in(SAMPLE_INTERVAL)).await;
-        loads.sample(before.elapsed());
-        before = Instant::now();
-        if turn % SAMPLES == 0 {
+pub async fn report_loads(
+    loads: LoadTracker,
+    replicas: Replicas,
+    controller: ControllerClient,
+    store: Arc<Store>,
+) {
+    let mut last_sample = Instant::now();
+    for tick in 1u32.. {
+        sleep_until(store.aligned_deadline(SAMPLE_INTERVAL)).await;
+        loads.sample(last_sample.elapsed());
+        last_sample = Instant::now();
+        if tick % SAMPLES_PER_REPORT == 0 {
             let led: Vec<(ReplicaId, Vec<ShardStatus>)> =
-                replicas.all().into_iter().filter_map(led).collect();
-            let reports: Vec<_> = led.iter().map(|(id, shards)| request(*id, shards, &loads)).collect();
-            loads.lead(&led.iter().flat_map(|(_, shards)| shards).map(|shard| shard.shard).collect());
+                replicas.all().into_iter().filter_map(led_shards).collect();
+            let reports: Vec<_> = led.iter().map(|(id, shards)| build_report(*id, shards, &loads)).collect();
+            loads.set_led_shards(
+                &led.iter().flat_map(|(_, shards)| shards).map(|shard| shard.shard).collect(),
+            );
             for report in reports {
                 // Whoever does not hear it now hears the next one.
                 drop(controller.report_loads(&report).await);
@@ -153,20 +160,20 @@ pub async fn report_loads(loads: Loads, replicas: Replicas, controller: Controll
 }
 
 /// The shards of a group that is led here.
-fn led((id, hosted): (ReplicaId, Hosted)) -> Option<(ReplicaId, Vec<ShardStatus>)> {
-    let Hosted::Shards(group) = hosted else { return None };
+fn led_shards((id, hosted): (ReplicaId, HostedReplica)) -> Option<(ReplicaId, Vec<ShardStatus>)> {
+    let HostedReplica::Shards(group) = hosted else { return None };
     if !group.is_leader() {
         return None;
     }
-    let Ok(Answer::Status(status)) = group.read_local(Query::Status) else { return None };
-    let here = status.shards.into_iter().filter(|shard| shard.phase() != ShardPhase::Pulling);
-    Some((id, here.collect()))
+    let Ok(QueryResult::Status(status)) = group.read_local(Query::Status) else { return None };
+    let served = status.shards.into_iter().filter(|shard| shard.phase() != ShardPhase::Pulling);
+    Some((id, served.collect()))
 }
 
 /// A shard that came just now is left out: what it does is known by the next report.
-fn request(id: ReplicaId, shards: &[ShardStatus], loads: &Loads) -> ReportLoadsRequest {
-    let known = shards.iter().filter_map(|shard| Some((shard, loads.rate(ShardId(shard.shard))?)));
-    let shards = known.map(|(shard, rate)| ShardLoad {
+fn build_report(id: ReplicaId, shards: &[ShardStatus], loads: &LoadTracker) -> ReportLoadsRequest {
+    let measured = shards.iter().filter_map(|shard| Some((shard, loads.rate(ShardId(shard.shard))?)));
+    let shards = measured.map(|(shard, rate)| ShardLoad {
         shard: shard.shard,
         bytes: shard.bytes,
         milli_ops: (rate * 1000.0) as u64,
@@ -180,56 +187,56 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn run(loads: &Loads, shard: ShardId, seconds: u32, per_second: u32) {
+    fn simulate_writes(loads: &LoadTracker, shard: ShardId, seconds: u32, per_second: u32) {
         for _ in 0..seconds {
-            (0..per_second).for_each(|_| loads.count(shard, true));
+            (0..per_second).for_each(|_| loads.record_op(shard, true));
             loads.sample(SECOND);
         }
     }
 
-    fn near(rate: Option<f64>, wanted: f64, by: f64) {
-        assert!(rate.is_some_and(|rate| (rate - wanted).abs() < by), "{rate:?}, not {wanted}");
+    fn assert_near(rate: Option<f64>, expected: f64, tolerance: f64) {
+        assert!(rate.is_some_and(|rate| (rate - expected).abs() < tolerance), "{rate:?}, not {expected}");
     }
 
     #[test]
-    fn averages_follow_the_rate_and_forget_it() {
-        let (loads, shard) = (Loads::default(), ShardId(3));
-        loads.lead(&[3, 4].into());
-        run(&loads, shard, 200, 500);
-        near(loads.rate(shard), 500.0, 5.0);
+    fn average_converges_to_rate_and_decays() {
+        let (loads, shard) = (LoadTracker::default(), ShardId(3));
+        loads.set_led_shards(&[3, 4].into());
+        simulate_writes(&loads, shard, 200, 500);
+        assert_near(loads.rate(shard), 500.0, 5.0);
         assert!((loads.write_rate(shard) - 500.0).abs() < 1.0);
-        assert_eq!((loads.rate(ShardId(4)), loads.total()), (Some(0.0), 100_000));
-        run(&loads, shard, 300, 0);
-        near(loads.rate(shard), 0.0, 0.1);
-        loads.count(ShardId(SHARDS_MAX), true);
+        assert_eq!((loads.rate(ShardId(4)), loads.total_ops()), (Some(0.0), 100_000));
+        simulate_writes(&loads, shard, 300, 0);
+        assert_near(loads.rate(shard), 0.0, 0.1);
+        loads.record_op(ShardId(SHARDS_MAX), true);
     }
 
     #[test]
-    fn a_shard_that_comes_is_known_after_one_sample_and_one_that_goes_is_not_known() {
-        let (loads, shard) = (Loads::default(), ShardId(3));
+    fn rate_is_known_only_for_led_shards_after_one_sample() {
+        let (loads, shard) = (LoadTracker::default(), ShardId(3));
         // What arrives before it is led here was sent elsewhere.
-        run(&loads, shard, 20, 100);
-        loads.lead(&[3].into());
+        simulate_writes(&loads, shard, 20, 100);
+        loads.set_led_shards(&[3].into());
         assert_eq!(loads.rate(shard), None);
-        run(&loads, shard, 1, 500);
-        near(loads.rate(shard), 500.0, 1.0);
-        run(&loads, shard, 9, 300);
-        near(loads.rate(shard), 320.0, 15.0);
-        loads.lead(&BTreeSet::new());
-        run(&loads, shard, 1, 500);
+        simulate_writes(&loads, shard, 1, 500);
+        assert_near(loads.rate(shard), 500.0, 1.0);
+        simulate_writes(&loads, shard, 9, 300);
+        assert_near(loads.rate(shard), 320.0, 15.0);
+        loads.set_led_shards(&BTreeSet::new());
+        simulate_writes(&loads, shard, 1, 500);
         assert_eq!(loads.rate(shard), None);
-        loads.lead(&[3].into());
-        run(&loads, shard, 1, 20);
-        near(loads.rate(shard), 20.0, 1.0);
+        loads.set_led_shards(&[3].into());
+        simulate_writes(&loads, shard, 1, 20);
+        assert_near(loads.rate(shard), 20.0, 1.0);
     }
 
     #[test]
-    fn reads_weigh_but_are_no_writes() {
-        let (loads, shard) = (Loads::default(), ShardId(3));
-        loads.lead(&[3].into());
-        (0..990).for_each(|_| loads.count(shard, false));
-        run(&loads, shard, 1, 10);
-        near(loads.rate(shard), 1000.0, 0.1);
-        near(Some(loads.write_rate(shard)), 10.0, 0.1);
+    fn reads_count_toward_rate_but_not_write_rate() {
+        let (loads, shard) = (LoadTracker::default(), ShardId(3));
+        loads.set_led_shards(&[3].into());
+        (0..990).for_each(|_| loads.record_op(shard, false));
+        simulate_writes(&loads, shard, 1, 10);
+        assert_near(loads.rate(shard), 1000.0, 0.1);
+        assert_near(Some(loads.write_rate(shard)), 10.0, 0.1);
     }
 }

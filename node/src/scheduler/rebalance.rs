@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::ctrl_v1::{
-    GroupLoad, GroupRecord, PlanRebalanceResponse, PlannedMove, ReportLoadsRequest, ShardLoad, Spread,
+    GroupLoad, GroupRecord, LoadSpread, PlanRebalanceResponse, PlannedMove, ReportLoadsRequest, ShardLoad,
 };
 use flotilla_shardctrler::ShardCtrler;
 use flotilla_shardctrler::api::{ClusterSettings, GroupState};
-use flotilla_shardctrler::plan::{self, Load, Plan};
+use flotilla_shardctrler::load_balance::{self, BalancePlan, ShardUsage};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -24,53 +24,53 @@ const LEADER_MILLI_OPS: u64 = 200_000;
 /// How much heavier than the average a group may be, if the cluster's settings do not say.
 const TOLERANCE_PERCENT: u64 = 20;
 
-struct Report {
+struct LoadReport {
     incarnation: u64,
     at: Instant,
     shards: Vec<ShardLoad>,
 }
 
-impl Report {
+impl LoadReport {
     /// Whether it is of this life of the group, and not old.
-    fn is_of(&self, group: &GroupRecord) -> bool {
+    fn is_current_for(&self, group: &GroupRecord) -> bool {
         self.incarnation == group.incarnation && self.at.elapsed() < REPORT_MAX_AGE
     }
 }
 
 /// What the groups have said of themselves; cheap to clone.
 #[derive(Clone, Default)]
-pub struct LoadReports(Arc<Mutex<BTreeMap<u64, Report>>>);
+pub struct LoadReports(Arc<Mutex<BTreeMap<u64, LoadReport>>>);
 
 impl LoadReports {
     /// A group has reported.
-    pub fn take(&self, request: ReportLoadsRequest) {
+    pub fn record(&self, request: ReportLoadsRequest) {
         let ReportLoadsRequest { gid, incarnation, shards } = request;
         let mut reports = self.0.lock();
         reports.retain(|_, report| report.at.elapsed() < REPORT_MAX_AGE);
-        reports.insert(gid, Report { incarnation, at: Instant::now(), shards });
+        reports.insert(gid, LoadReport { incarnation, at: Instant::now(), shards });
     }
 
     /// What leading a group costs; none: it has not said lately what each of its `shards` does, since one of them or its leader came just
     /// now.
-    pub fn cost(&self, group: &GroupRecord, shards: &[u64]) -> Option<u64> {
+    pub fn leader_cost(&self, group: &GroupRecord, shards: &[u64]) -> Option<u64> {
         if group.gid == 0 {
             return Some(LEADER_MILLI_OPS);
         }
         let reports = self.0.lock();
-        let said = &reports.get(&group.gid).filter(|report| report.is_of(group))?.shards;
+        let reported = &reports.get(&group.gid).filter(|report| report.is_current_for(group))?.shards;
         let is_own = |shard: &ShardLoad| shards.get(shard.shard as usize) == Some(&group.gid);
-        let known = said.iter().filter(|shard| is_own(shard)).count();
-        let sum = said.iter().fold(LEADER_MILLI_OPS, |sum, shard| sum.saturating_add(shard.milli_ops));
-        (known >= shards.iter().filter(|owner| **owner == group.gid).count()).then_some(sum)
+        let reported_count = reported.iter().filter(|shard| is_own(shard)).count();
+        let sum = reported.iter().fold(LEADER_MILLI_OPS, |sum, shard| sum.saturating_add(shard.milli_ops));
+        (reported_count >= shards.iter().filter(|owner| **owner == group.gid).count()).then_some(sum)
     }
 
     /// The load of each shard, by what its owner says.
-    fn loads(&self, machine: &ShardCtrler, live: &[&GroupRecord]) -> Result<Vec<Load>, String> {
+    fn loads(&self, machine: &ShardCtrler, live: &[&GroupRecord]) -> Result<Vec<ShardUsage>, String> {
         let reports = self.0.lock();
-        let shards = &machine.latest().shards;
+        let shards = &machine.latest_config().shards;
         let mut loads = vec![None; shards.len()];
         for group in live {
-            let report = reports.get(&group.gid).filter(|report| report.is_of(group));
+            let report = reports.get(&group.gid).filter(|report| report.is_current_for(group));
             let report = report.ok_or_else(|| {
                 format!(
                     "group {} has not said lately what its shards hold and do: retry in 10 s; if this stays, see \
@@ -78,40 +78,40 @@ impl LoadReports {
                     group.gid
                 )
             })?;
-            for said in &report.shards {
-                let at = said.shard as usize;
-                if shards.get(at) == Some(&group.gid) {
-                    loads[at] = Some(Load { bytes: said.bytes, milli_ops: said.milli_ops });
+            for reported in &report.shards {
+                let index = reported.shard as usize;
+                if shards.get(index) == Some(&group.gid) {
+                    loads[index] = Some(ShardUsage { bytes: reported.bytes, milli_ops: reported.milli_ops });
                 }
             }
         }
         // Taken for empty, a shard that has just arrived would be followed by others.
-        let of_live = |gid: &u64| live.iter().any(|group| group.gid == *gid);
-        let known = loads.into_iter().zip(shards).zip(0..).map(|((load, gid), shard)| match load {
-            None if of_live(gid) => Err(format!(
+        let is_live = |gid: &u64| live.iter().any(|group| group.gid == *gid);
+        let checked = loads.into_iter().zip(shards).zip(0..).map(|((load, gid), shard)| match load {
+            None if is_live(gid) => Err(format!(
                 "group {gid} has not said yet what shard {shard} holds and does, as it or its leader came just now: \
                  retry in 10 s"
             )),
             load => Ok(load.unwrap_or_default()),
         });
-        known.collect()
+        checked.collect()
     }
 }
 
 /// What would make the groups more equal, as this state and these reports see it. `tolerance_percent` 0: as the settings say.
 pub fn plan(machine: &ShardCtrler, reports: &LoadReports, tolerance_percent: u64) -> PlanRebalanceResponse {
-    let directory = machine.directory();
-    let settings: ClusterSettings = directory.settings.unwrap_or_default();
+    let registry = machine.registry();
+    let settings: ClusterSettings = registry.settings.unwrap_or_default();
     let tolerance = match tolerance_percent {
         0 => settings.rebalance_tolerance_percent.unwrap_or(TOLERANCE_PERCENT),
-        asked => asked,
+        requested => requested,
     };
     let live: Vec<&GroupRecord> =
-        present(machine).filter(|group| group.state() == GroupState::Live).collect();
-    let latest = machine.latest();
+        active_shard_groups(machine).filter(|group| group.state() == GroupState::Live).collect();
+    let latest = machine.latest_config();
     let config = latest.num;
     let refused = |refusal| PlanRebalanceResponse { refusal, config, ..PlanRebalanceResponse::default() };
-    if let Some(group) = unsettled(machine) {
+    if let Some(group) = find_unsettled_group(machine) {
         return refused(format!(
             "shards are on their way: group {} has settled configuration {} of {config}; retry when they have arrived",
             group.gid, group.settled
@@ -122,37 +122,40 @@ pub fn plan(machine: &ShardCtrler, reports: &LoadReports, tolerance_percent: u64
         Err(refusal) => return refused(refusal),
     };
     let gids: BTreeSet<u64> = live.iter().map(|group| group.gid).collect();
-    let planned = plan::plan(&latest.shards, &loads, &gids, tolerance);
+    let planned = load_balance::plan(&latest.shards, &loads, &gids, tolerance);
     let groups = live.iter().map(|group| group_load(group.gid, &latest.shards, &loads)).collect();
-    PlanRebalanceResponse { config, groups, ..answer(&planned) }
+    PlanRebalanceResponse { config, groups, ..plan_response(&planned) }
 }
 
-fn present(machine: &ShardCtrler) -> impl Iterator<Item = &GroupRecord> {
-    machine.directory().groups.iter().filter(|group| group.gid != 0 && group.state() != GroupState::TornDown)
+fn active_shard_groups(machine: &ShardCtrler) -> impl Iterator<Item = &GroupRecord> {
+    machine.registry().groups.iter().filter(|group| group.gid != 0 && group.state() != GroupState::TornDown)
 }
 
 /// A group whose shards have not all come to rest.
-pub(super) fn unsettled(machine: &ShardCtrler) -> Option<&GroupRecord> {
-    present(machine).find(|group| group.settled < machine.latest().num)
+pub(super) fn find_unsettled_group(machine: &ShardCtrler) -> Option<&GroupRecord> {
+    active_shard_groups(machine).find(|group| group.settled < machine.latest_config().num)
 }
 
-fn answer(planned: &Plan) -> PlanRebalanceResponse {
-    let spread = |spread: plan::Spread| Spread { heaviest: spread.heaviest, lightest: spread.lightest };
-    let one = |one: &plan::PlannedMove| PlannedMove {
-        shard: one.shard,
-        from: one.from,
-        to: one.to,
-        bytes: one.bytes,
+fn plan_response(planned: &BalancePlan) -> PlanRebalanceResponse {
+    let spread = |spread: load_balance::LoadSpread| LoadSpread {
+        heaviest: spread.heaviest,
+        lightest: spread.lightest,
+    };
+    let planned_move = |planned_move: &load_balance::PlannedMove| PlannedMove {
+        shard: planned_move.shard,
+        from: planned_move.from,
+        to: planned_move.to,
+        bytes: planned_move.bytes,
     };
     PlanRebalanceResponse {
-        moves: planned.moves.iter().map(one).collect(),
+        moves: planned.moves.iter().map(planned_move).collect(),
         before: Some(spread(planned.before)),
         after: Some(spread(planned.after)),
         ..PlanRebalanceResponse::default()
     }
 }
 
-fn group_load(gid: u64, shards: &[u64], loads: &[Load]) -> GroupLoad {
+fn group_load(gid: u64, shards: &[u64], loads: &[ShardUsage]) -> GroupLoad {
     let own = shards.iter().zip(loads).filter(|(owner, _)| **owner == gid);
     own.fold(GroupLoad { gid, ..GroupLoad::default() }, |sum, (_, load)| GroupLoad {
         shards: sum.shards + 1,
@@ -167,35 +170,35 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_leader_costs_is_known_once_it_has_counted_all_its_shards() {
+    async fn leader_cost_requires_fresh_report_of_all_shards() {
         let reports = LoadReports::default();
         let group = GroupRecord { gid: 7, incarnation: 3, ..GroupRecord::default() };
-        let say = |incarnation, shards: &[(u32, u64)]| {
+        let report = |incarnation, shards: &[(u32, u64)]| {
             let load = |(shard, milli_ops): &(u32, u64)| ShardLoad {
                 shard: *shard,
                 bytes: 1,
                 milli_ops: *milli_ops,
             };
-            reports.take(ReportLoadsRequest {
+            reports.record(ReportLoadsRequest {
                 gid: 7,
                 incarnation,
                 shards: shards.iter().map(load).collect(),
             });
         };
-        let cost = || reports.cost(&group, &[7, 8, 7]);
+        let cost = || reports.leader_cost(&group, &[7, 8, 7]);
         assert_eq!(cost(), None, "nobody has said anything");
-        say(3, &[(0, 5_000), (1, 1_000), (2, 4_000)]);
+        report(3, &[(0, 5_000), (1, 1_000), (2, 4_000)]);
         assert_eq!(cost(), Some(LEADER_MILLI_OPS + 10_000), "one that is leaving is served here, too");
-        say(3, &[(0, 5_000), (1, 1_000)]);
+        report(3, &[(0, 5_000), (1, 1_000)]);
         assert_eq!(cost(), None, "shard 2 has not been counted yet");
-        say(2, &[(0, 5_000), (2, 4_000)]);
+        report(2, &[(0, 5_000), (2, 4_000)]);
         assert_eq!(cost(), None, "that was another life");
-        say(3, &[(0, u64::MAX), (2, 4_000)]);
+        report(3, &[(0, u64::MAX), (2, 4_000)]);
         assert_eq!(cost(), Some(u64::MAX));
         tokio::time::advance(REPORT_MAX_AGE).await;
         assert_eq!(cost(), None, "that was long ago");
         assert_eq!(
-            reports.cost(&GroupRecord::default(), &[7, 8, 7]),
+            reports.leader_cost(&GroupRecord::default(), &[7, 8, 7]),
             Some(LEADER_MILLI_OPS),
             "the controller"
         );

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_proto::ctrl_v1::{Directory, GroupState};
-use flotilla_shardctrler::placement::{Health, Stopped, has_disk};
+use flotilla_proto::ctrl_v1::{GroupState, Registry};
+use flotilla_shardctrler::placement::{Health, StoppedReplicaHealth, has_disk};
 use tokio::time::Instant;
 
 use super::liveness::Liveness;
@@ -15,16 +15,26 @@ pub struct StoppedReplicas(BTreeMap<(u64, u64), Instant>);
 
 impl StoppedReplicas {
     /// The replicas that are stopped now. Those are lost that have been for `lost_after` (0: never).
-    pub fn look(&mut self, directory: &Directory, liveness: &Liveness, lost_after: Duration) -> Stopped {
-        let (before, mut stopped) = (std::mem::take(&mut self.0), Stopped::new());
-        for group in directory.groups.iter().filter(|group| group.state() != GroupState::TornDown) {
-            let replicas = group.replicas.iter().chain(group.going()).filter(|one| has_disk(directory, one));
+    pub fn update(
+        &mut self,
+        registry: &Registry,
+        liveness: &Liveness,
+        lost_after: Duration,
+    ) -> StoppedReplicaHealth {
+        let (before, mut stopped) = (std::mem::take(&mut self.0), StoppedReplicaHealth::new());
+        for group in registry.groups.iter().filter(|group| group.state() != GroupState::TornDown) {
+            let replicas = group
+                .replicas
+                .iter()
+                .chain(group.removing_replicas())
+                .filter(|replica| has_disk(registry, replica));
             for replica in replicas.filter(|replica| liveness.has_stopped(replica.node, group.gid)) {
                 let id = (group.gid, replica.member);
                 let since = before.get(&id).copied().unwrap_or_else(Instant::now);
                 self.0.insert(id, since);
                 let is_lost = !lost_after.is_zero() && since.elapsed() >= lost_after;
-                stopped.insert((group.gid, replica.node), if is_lost { Health::Lost } else { Health::Away });
+                stopped
+                    .insert((group.gid, replica.node), if is_lost { Health::Lost } else { Health::Suspect });
             }
         }
         stopped
@@ -33,16 +43,16 @@ impl StoppedReplicas {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_proto::ctrl_v1::{Beat, GroupRecord, NodeRecord, Replica};
+    use flotilla_proto::ctrl_v1::{GroupRecord, NodeHeartbeat, NodeRecord, Replica};
 
     use super::*;
 
     const LOST_AFTER: Duration = Duration::from_secs(10);
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_same_replica_stopped_all_the_time_is_lost() {
-        let (liveness, mut stops) = (Liveness::default(), StoppedReplicas::default());
-        let (away, lost) = (Some(Health::Away), Some(Health::Lost));
+    async fn replica_is_lost_only_after_being_stopped_continuously() {
+        let (liveness, mut tracker) = (Liveness::default(), StoppedReplicas::default());
+        let (away, lost) = (Some(Health::Suspect), Some(Health::Lost));
         for (step, member, is_stopped, lost_after, expected) in [
             ("it stops", 11, true, LOST_AFTER, away),
             ("it runs again", 11, false, LOST_AFTER, None),
@@ -54,9 +64,13 @@ mod tests {
             let replicas = vec![Replica { node: 1, member, disk: 1 }];
             let groups = vec![GroupRecord { gid: 7, replicas, ..GroupRecord::default() }];
             let nodes = vec![NodeRecord { node: 1, disk: 1, ..NodeRecord::default() }];
-            liveness.note(Beat { node: 1, stopped: vec![if is_stopped { 7 } else { 8 }], ..Beat::default() });
+            liveness.record_heartbeat(NodeHeartbeat {
+                node: 1,
+                stopped_gids: vec![if is_stopped { 7 } else { 8 }],
+                ..NodeHeartbeat::default()
+            });
             let stopped =
-                stops.look(&Directory { nodes, groups, ..Directory::default() }, &liveness, lost_after);
+                tracker.update(&Registry { nodes, groups, ..Registry::default() }, &liveness, lost_after);
             assert_eq!(stopped.get(&(7, 1)).copied(), expected, "{step}");
             tokio::time::advance(LOST_AFTER).await;
         }

@@ -15,12 +15,12 @@ use tonic_health::ServingStatus;
 use tracing::error;
 
 use crate::controller::topology::Topology;
-use crate::replica::{Hosted, Replicas};
+use crate::replica::{HostedReplica, Replicas};
 
 /// So many entries a replica may be behind, and still stand in for another one. A busy group always shows some.
-pub const BEHIND_MAX: u64 = 1000;
+pub const READY_LAG_MAX: u64 = 1000;
 /// How often health is looked at.
-const LOOK_INTERVAL: Duration = Duration::from_millis(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(600);
 
 /// The reflection service, in the two versions that are in use among clients. Made once, however many nodes a process starts: it reads all
 /// descriptors, and is the same for all.
@@ -49,17 +49,17 @@ pub fn services(
     routes.add_service(health);
     let (replicas, topology, store) = (replicas.clone(), topology.clone(), store.clone());
     spawner.spawn(async move {
-        let mut told = None;
+        let mut last_ready = None;
         loop {
-            let ready = not_ready(&replicas, &topology).is_none();
+            let ready = not_ready_reason(&replicas, &topology).is_none();
             // Whoever watches is woken by every status that is set, also by the same one.
-            if told.replace(ready) != Some(ready) {
+            if last_ready.replace(ready) != Some(ready) {
                 let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
                 for service in ["", "flotilla.kv.v1.ShardKvService", "flotilla.ctrl.v1.ShardCtrlerService"] {
                     reporter.set_service_status(service, status).await;
                 }
             }
-            sleep_until(store.moment_in(LOOK_INTERVAL)).await;
+            sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;
         }
     });
     routes
@@ -72,25 +72,25 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
 }
 
 /// Why the node cannot do its work, or the next one should not be restarted yet; none: it is ready.
-pub fn not_ready(replicas: &Replicas, topology: &Topology) -> Option<String> {
-    if topology.now().directory.revision == 0 {
+pub fn not_ready_reason(replicas: &Replicas, topology: &Topology) -> Option<String> {
+    if topology.current().registry.revision == 0 {
         return Some("it does not know its cluster yet".to_owned());
     }
-    let stopped = replicas.problems().into_keys().map(|gid| (gid, "has stopped".to_owned()));
+    let stopped = replicas.errors().into_keys().map(|gid| (gid, "has stopped".to_owned()));
     let running = replicas.all().into_iter().filter_map(|(id, hosted)| {
         let reason = match hosted {
-            Hosted::Controller(group) => replica_not_ready(&group),
-            Hosted::Shards(group) => replica_not_ready(&group),
+            HostedReplica::Controller(group) => replica_not_ready_reason(&group),
+            HostedReplica::Shards(group) => replica_not_ready_reason(&group),
         };
         Some((id.gid, reason?))
     });
     stopped.chain(running).next().map(|(gid, reason)| format!("its replica of group {gid} {reason}"))
 }
 
-fn replica_not_ready<M: StateMachine>(group: &Group<M>) -> Option<String> {
-    match group.behind() {
+fn replica_not_ready_reason<M: StateMachine>(group: &Group<M>) -> Option<String> {
+    match group.apply_lag() {
         None => Some("is getting a snapshot".to_owned()),
         Some(_) if group.leader().is_none() => Some("has no leader".to_owned()),
-        Some(behind) => (behind > BEHIND_MAX).then(|| format!("is {behind} entries behind")),
+        Some(lag) => (lag > READY_LAG_MAX).then(|| format!("is {lag} entries behind")),
     }
 }

@@ -15,14 +15,14 @@ use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use flotilla_env::Environment;
-use flotilla_env::net::{NetworkError, serve_operators};
+use flotilla_env::net::{NetworkError, serve_http};
 use flotilla_proto::kv_v1::{GetStatusResponse, MoveProgress, ReplicaStatus, ShardPhase};
 use tokio::net::TcpListener;
 
 use super::health;
 use super::status::NodeStatus;
-use crate::cloud_migration::jobs::Jobs;
-use crate::cloud_migration::metrics::Metrics;
+use crate::cloud_migration::jobs::JobCache;
+use crate::cloud_migration::metrics::MigrationMetrics;
 
 /// The largest request body. A request holds a URL, a path and a few numbers.
 const BODY_BYTES_MAX: usize = 64 * 1024;
@@ -32,8 +32,8 @@ const BODY_BYTES_MAX: usize = 64 * 1024;
 pub struct HttpServer {
     pub env: Environment,
     pub status: NodeStatus,
-    pub jobs: Jobs,
-    pub migration_metrics: Metrics,
+    pub jobs: JobCache,
+    pub migration_metrics: MigrationMetrics,
 }
 
 /// Binds `address`, and serves the built-in pages and `api` in the background until the node stops.
@@ -48,9 +48,9 @@ pub async fn serve(address: SocketAddr, server: HttpServer, api: Router) -> Resu
         .with_state(server)
         .merge(api)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(map_response(closing));
+        .layer(map_response(add_connection_close));
     spawner.spawn(async move {
-        if let Err(error) = serve_operators(listener, routes.into()).await {
+        if let Err(error) = serve_http(listener, routes.into()).await {
             tracing::error!(%error, "the HTTP server ended");
         }
     });
@@ -58,12 +58,12 @@ pub async fn serve(address: SocketAddr, server: HttpServer, api: Router) -> Resu
 }
 
 // Kept open, the connection would be cut at some time, perhaps in the middle of the next question.
-async fn closing(answer: Response) -> impl IntoResponse {
-    ([(CONNECTION, "close")], answer)
+async fn add_connection_close(response: Response) -> impl IntoResponse {
+    ([(CONNECTION, "close")], response)
 }
 
 async fn readyz(State(server): State<HttpServer>) -> (StatusCode, String) {
-    match health::not_ready(&server.status.replicas, &server.status.topology) {
+    match health::not_ready_reason(&server.status.replicas, &server.status.topology) {
         None => (StatusCode::OK, "ready\n".to_owned()),
         Some(reason) => {
             (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}; see flotilla status\n"))
@@ -72,18 +72,18 @@ async fn readyz(State(server): State<HttpServer>) -> (StatusCode, String) {
 }
 
 async fn metrics(State(server): State<HttpServer>) -> String {
-    let mut page = render(&server.status.node(None));
+    let mut page = render(&server.status.full_report(None));
     for (name, kind, help, samples) in
-        server.migration_metrics.samples(&server.jobs.now(), server.env.clock.now_ms())
+        server.migration_metrics.samples(&server.jobs.current(), server.env.clock.now_ms())
     {
         page.metric(name, kind, help, samples);
     }
     page.0
 }
 
-struct Page(String);
+struct MetricsPage(String);
 
-impl Page {
+impl MetricsPage {
     fn metric(
         &mut self,
         name: &str,
@@ -99,76 +99,96 @@ impl Page {
     }
 }
 
-type Number = fn(&ReplicaStatus) -> u64;
+type ReplicaMetricFn = fn(&ReplicaStatus) -> u64;
 
-const PER_REPLICA: &[(&str, &str, &str, Number)] = &[
+const REPLICA_METRICS: &[(&str, &str, &str, ReplicaMetricFn)] = &[
     ("replica_leader", "gauge", "1 if this replica leads its group.", |r| u64::from(r.role == "leader")),
     ("replica_term", "gauge", "Raft term.", |r| r.term),
     ("replica_applied_index", "gauge", "Index of the last applied log entry.", |r| r.applied),
     ("replica_committed_index", "gauge", "Index of the last committed log entry.", |r| r.committed),
     ("replica_storage_bytes", "gauge", "Size of the replica's rows on disk.", |r| r.storage_bytes),
     ("replica_problem", "gauge", "1 if the replica stopped or could not be opened.", |r| {
-        u64::from(!r.problem.is_empty())
+        u64::from(!r.last_error.is_empty())
     }),
 ];
 
-type MoveNumber = fn(&MoveProgress) -> Option<u64>;
+type MoveMetricFn = fn(&MoveProgress) -> Option<u64>;
 
-fn now(one: &MoveProgress, number: u64) -> Option<u64> {
-    (!one.ended).then_some(number)
+fn if_in_progress(progress: &MoveProgress, number: u64) -> Option<u64> {
+    (!progress.finished).then_some(number)
 }
 
 /// Of moves under way; the pause is that of the last one that ended, for each shard.
-const PER_MOVE: &[(&str, &str, MoveNumber)] = &[
-    ("move_received_bytes", "Bytes of a moving shard that arrived here.", |one| now(one, one.bytes)),
-    ("move_remaining_bytes", "Bytes of a moving shard still to come.", |one| now(one, one.bytes_remaining)),
-    ("move_bytes_per_second", "Speed of a move.", |one| now(one, one.bytes_per_second)),
-    ("move_eta_milliseconds", "How much longer a move takes at its speed; 0: not known.", |one| {
-        now(one, one.eta_ms)
+const MOVE_METRICS: &[(&str, &str, MoveMetricFn)] = &[
+    ("move_received_bytes", "Bytes of a moving shard that arrived here.", |progress| {
+        if_in_progress(progress, progress.bytes)
+    }),
+    ("move_remaining_bytes", "Bytes of a moving shard still to come.", |progress| {
+        if_in_progress(progress, progress.bytes_remaining)
+    }),
+    ("move_bytes_per_second", "Speed of a move.", |progress| {
+        if_in_progress(progress, progress.bytes_per_second)
+    }),
+    ("move_eta_milliseconds", "How much longer a move takes at its speed; 0: not known.", |progress| {
+        if_in_progress(progress, progress.eta_ms)
     }),
     (
         "move_step",
         "Where a move is: 1 rows, 2 sessions, 3 changes, 4 sealing, 5 its old owner fails to delete; 0: nothing has arrived.",
-        |one| {
-            let step = crate::shard_move::STEPS.iter().position(|step| *step == one.step);
-            now(one, step.map_or(0, |step| step as u64 + 1))
+        |progress| {
+            let step = crate::shard_move::MOVE_STEPS.iter().position(|step| *step == progress.step);
+            if_in_progress(progress, step.map_or(0, |step| step as u64 + 1))
         },
     ),
-    ("move_failing", "1 if the last attempt of a move came to nothing; the status says why.", |one| {
-        now(one, (!one.last_error.is_empty()).into())
+    ("move_failing", "1 if the last attempt of a move came to nothing; the status says why.", |progress| {
+        if_in_progress(progress, (!progress.last_error.is_empty()).into())
     }),
-    ("move_retries", "Attempts of a move that came to nothing.", |one| now(one, one.retries.into())),
-    ("move_slowed_milliseconds", "How long writers waited for a move, added up.", |one| {
-        now(one, one.slowed_ms)
+    ("move_retries", "Attempts of a move that came to nothing.", |progress| {
+        if_in_progress(progress, progress.retries.into())
     }),
-    ("move_pause_milliseconds", "How long the shard was not served, in its last move here.", |one| {
-        one.ended.then_some(one.pause_ms)
+    ("move_slowed_milliseconds", "How long writers waited for a move, added up.", |progress| {
+        if_in_progress(progress, progress.throttled_ms)
+    }),
+    ("move_pause_milliseconds", "How long the shard was not served, in its last move here.", |progress| {
+        progress.finished.then_some(progress.pause_ms)
     }),
 ];
 
-fn per_move(node: &GetStatusResponse, number: MoveNumber) -> BTreeMap<String, u64> {
-    let moves =
-        node.replicas.iter().flat_map(|replica| replica.moves.iter().map(move |one| (replica.gid, one)));
-    let sample = |(gid, one): (u64, &MoveProgress)| {
-        Some((format!("{{gid=\"{gid}\",shard=\"{}\"}}", one.shard), number(one)?))
+fn move_samples(node: &GetStatusResponse, number: MoveMetricFn) -> BTreeMap<String, u64> {
+    let moves = node
+        .replicas
+        .iter()
+        .flat_map(|replica| replica.moves.iter().map(move |progress| (replica.gid, progress)));
+    let sample = |(gid, progress): (u64, &MoveProgress)| {
+        Some((format!("{{gid=\"{gid}\",shard=\"{}\"}}", progress.shard), number(progress)?))
     };
     moves.filter_map(sample).collect()
 }
 
-fn render(node: &GetStatusResponse) -> Page {
-    let mut page = Page(String::new());
-    let one = |value| [(String::new(), value)];
-    page.metric("node_memory_bytes", "gauge", "Resident memory of this process.", one(node.memory_bytes));
-    page.metric("node_storage_bytes", "gauge", "Size of the data directory.", one(node.storage_bytes));
-    page.metric("node_uptime_milliseconds", "counter", "Time since the start.", one(node.uptime_ms));
-    page.metric("node_config_number", "gauge", "The latest configuration this node knows.", one(node.config));
-    for (name, kind, help, number) in PER_REPLICA {
+fn render(node: &GetStatusResponse) -> MetricsPage {
+    let mut page = MetricsPage(String::new());
+    let unlabeled = |value| [(String::new(), value)];
+    page.metric(
+        "node_memory_bytes",
+        "gauge",
+        "Resident memory of this process.",
+        unlabeled(node.memory_bytes),
+    );
+    page.metric("node_storage_bytes", "gauge", "Size of the data directory.", unlabeled(node.storage_bytes));
+    page.metric("node_uptime_milliseconds", "counter", "Time since the start.", unlabeled(node.uptime_ms));
+    page.metric(
+        "node_config_number",
+        "gauge",
+        "The latest configuration this node knows.",
+        unlabeled(node.config),
+    );
+    for (name, kind, help, number) in REPLICA_METRICS {
         let sample = |replica: &ReplicaStatus| (format!("{{gid=\"{}\"}}", replica.gid), number(replica));
         page.metric(name, kind, help, node.replicas.iter().map(sample));
     }
     page.metric("shards", "gauge", "Shards by group and phase.", shards_by_phase(node));
-    for (name, help, number) in PER_MOVE {
-        page.metric(name, "gauge", help, per_move(node, *number));
+    for (name, help, number) in MOVE_METRICS {
+        page.metric(name, "gauge", help, move_samples(node, *number));
     }
     page
 }

@@ -8,7 +8,7 @@ pub mod status;
 
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerServiceServer;
 use flotilla_proto::freeze_v1::freeze_service_server::FreezeServiceServer;
-use flotilla_proto::identity::{CLUSTER_METADATA, PROTOCOL_METADATA, refuse_protocol};
+use flotilla_proto::identity::{CLUSTER_METADATA, PROTOCOL_METADATA, check_protocol};
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
 use flotilla_proto::migration_v1::migration_service_server::MigrationServiceServer;
 use flotilla_proto::restore_v1::restore_service_server::RestoreServiceServer;
@@ -45,7 +45,7 @@ impl Services {
                 let server = $server.max_decoding_message_size(MESSAGE_BYTES_MAX);
                 InterceptedService::new(
                     server.max_encoding_message_size(MESSAGE_BYTES_MAX),
-                    CheckCluster(cluster),
+                    ClusterIdInterceptor(cluster),
                 )
             }};
         }
@@ -55,7 +55,7 @@ impl Services {
             .add_service(guarded!(ShardCtrlerServiceServer::new(self.controller)))
             .add_service(InterceptedService::new(
                 FreezeServiceServer::new(self.freeze),
-                CheckCluster(cluster),
+                ClusterIdInterceptor(cluster),
             ))
             .add_service(guarded!(RestoreServiceServer::new(self.restore)))
             .add_service(guarded!(MigrationServiceServer::new(self.migration)))
@@ -67,20 +67,21 @@ impl Services {
 /// Refuses requests that name another cluster. A request that names none is let through: grpcurl and load
 /// balancers need not know it.
 #[derive(Clone, Copy, Debug)]
-struct CheckCluster(ClusterId);
+struct ClusterIdInterceptor(ClusterId);
 
-impl Interceptor for CheckCluster {
+impl Interceptor for ClusterIdInterceptor {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(protocol) = request.metadata().get(PROTOCOL_METADATA) {
             let number = protocol.to_str().ok().and_then(|text| text.parse().ok()).unwrap_or(u32::MAX);
-            refuse_protocol(number).map_err(Status::failed_precondition)?;
+            check_protocol(number).map_err(Status::failed_precondition)?;
         }
-        let Some(named) = request.metadata().get(CLUSTER_METADATA) else { return Ok(request) };
-        let named = named.to_str().unwrap_or("(not text)");
-        if named == self.0.to_string() {
+        let Some(requested) = request.metadata().get(CLUSTER_METADATA) else { return Ok(request) };
+        let requested = requested.to_str().unwrap_or("(not text)");
+        if requested == self.0.to_string() {
             return Ok(request);
         }
-        let message = format!("wrong cluster: this node belongs to {}, the request is for {named}", self.0);
+        let message =
+            format!("wrong cluster: this node belongs to {}, the request is for {requested}", self.0);
         Err(Status::failed_precondition(message))
     }
 }

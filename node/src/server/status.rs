@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use flotilla_proto::kv_v1::{
-    GetDigestResponse, GetLedResponse, GetStatusResponse, GroupStatus, MemberStatus, MoveProgress,
+    GetDigestResponse, GetStatusResponse, GroupStatus, ListLeadersResponse, MemberStatus, MoveProgress,
     ReplicaStatus, ShardPhase,
 };
 use flotilla_raft_store::{Group, ReplicaId, Role, Store};
-use flotilla_shardkv::api::{Answer, Query};
+use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::{ConfigNum, GroupId, ShardId, StateMachine};
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::controller::topology::Topology;
 use crate::options::NodeIdentity;
-use crate::replica::{Hosted, Replicas};
+use crate::replica::{HostedReplica, Replicas};
 use crate::shard_move::{MoveTracker, WriteThrottle};
 
 /// Assembles status responses. Cheap to clone.
@@ -31,7 +31,7 @@ pub struct NodeStatus {
 
 impl NodeStatus {
     /// Everything about this node; with `gid`, only that group's replica.
-    pub fn node(&self, gid: Option<u64>) -> GetStatusResponse {
+    pub fn full_report(&self, gid: Option<u64>) -> GetStatusResponse {
         GetStatusResponse {
             memory_bytes: memory_bytes(),
             storage_bytes: self.store.directory_bytes(),
@@ -41,18 +41,21 @@ impl NodeStatus {
 
     /// The same without what the operating system would have to be asked.
     pub fn report(&self, gid: Option<u64>) -> GetStatusResponse {
-        let known = self.topology.now();
-        let mut problems = self.replicas.problems();
-        let all =
-            self.replicas.openings().into_iter().filter(|(id, ..)| gid.is_none_or(|gid| id.gid.get() == gid));
+        let cached = self.topology.current();
+        let mut errors = self.replicas.errors();
+        let all = self
+            .replicas
+            .all_with_open_seq()
+            .into_iter()
+            .filter(|(id, ..)| gid.is_none_or(|gid| id.gid.get() == gid));
         let mut statuses: Vec<ReplicaStatus> = all
-            .map(|(id, hosted, opening)| {
-                let problem = problems.remove(&id.gid).unwrap_or_default();
-                ReplicaStatus { opening, ..self.replica(id, &hosted, problem) }
+            .map(|(id, hosted, open_seq)| {
+                let problem = errors.remove(&id.gid).unwrap_or_default();
+                ReplicaStatus { open_id: open_seq, ..self.replica_status(id, &hosted, problem) }
             })
             .collect();
-        let unopened = problems.into_iter().filter(|(problem, _)| gid.is_none_or(|gid| problem.get() == gid));
-        statuses.extend(unopened.map(|(gid, problem)| stopped(gid, problem)));
+        let unopened = errors.into_iter().filter(|(problem, _)| gid.is_none_or(|gid| problem.get() == gid));
+        statuses.extend(unopened.map(|(gid, problem)| stopped_status(gid, problem)));
         GetStatusResponse {
             cluster: self.identity.cluster.to_string(),
             node: self.identity.node.get(),
@@ -61,26 +64,28 @@ impl NodeStatus {
             disk: self.identity.disk.get(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
             replicas: statuses,
-            config: known.config.num,
-            revision: known.directory.revision,
+            config: cached.config.num,
+            revision: cached.registry.revision,
             ..GetStatusResponse::default()
         }
     }
 
     /// The groups that this node leads, as far as it has lately heard from most members: a leader that is cut off goes on believing.
-    pub fn led(&self) -> GetLedResponse {
-        let leads =
-            |id: ReplicaId, hosted: &Hosted| hosted.leader().is_some_and(|(member, _)| member == id.member);
-        let led = self.replicas.openings().into_iter().filter(|(id, hosted, _)| leads(*id, hosted));
-        GetLedResponse { gids: led.map(|(id, ..)| id.gid.get()).collect() }
+    pub fn list_leaders(&self) -> ListLeadersResponse {
+        let is_leader = |id: ReplicaId, hosted: &HostedReplica| {
+            hosted.leader().is_some_and(|(member, _)| member == id.member)
+        };
+        let led =
+            self.replicas.all_with_open_seq().into_iter().filter(|(id, hosted, _)| is_leader(*id, hosted));
+        ListLeadersResponse { gids: led.map(|(id, ..)| id.gid.get()).collect() }
     }
 
     /// A digest of the local replica's rows, with the applied index it belongs to.
     pub fn digest(&self, gid: GroupId) -> Result<GetDigestResponse, Status> {
         let failed = |error: flotilla_raft_store::ReadError| Status::unavailable(error.to_string());
-        if let Some(group) = self.replicas.shards(gid) {
+        if let Some(group) = self.replicas.shard_group(gid) {
             let (applied, answer) = group.read_local_at(Query::Digest).map_err(failed)?;
-            if let Answer::Digest(digest) = answer {
+            if let QueryResult::Digest(digest) = answer {
                 return Ok(GetDigestResponse { found: true, applied, digest });
             }
         }
@@ -89,40 +94,45 @@ impl NodeStatus {
         {
             let query = flotilla_shardctrler::Query::Digest;
             let (applied, answer) = group.read_local_at(query).map_err(failed)?;
-            if let flotilla_shardctrler::Answer::Digest(digest) = answer {
+            if let flotilla_shardctrler::QueryResult::Digest(digest) = answer {
                 return Ok(GetDigestResponse { found: true, applied, digest });
             }
         }
         Ok(GetDigestResponse::default())
     }
 
-    fn replica(&self, id: ReplicaId, hosted: &Hosted, problem: String) -> ReplicaStatus {
+    fn replica_status(&self, id: ReplicaId, hosted: &HostedReplica, problem: String) -> ReplicaStatus {
         let mut status = match hosted {
-            Hosted::Controller(group) => raft(group, id),
-            Hosted::Shards(group) => {
+            HostedReplica::Controller(group) => raft_status(group, id),
+            HostedReplica::Shards(group) => {
                 let shards = group.read_local(Query::Status);
                 let group_status: Option<GroupStatus> = match shards {
-                    Ok(Answer::Status(status)) => Some(status),
+                    Ok(QueryResult::Status(status)) => Some(status),
                     _ => None,
                 };
-                let moves = moves(self, id, group.is_leader(), group_status.as_ref());
-                ReplicaStatus { group: group_status, moves, ..raft(group, id) }
+                let moves = move_progress(self, id, group.is_leader(), group_status.as_ref());
+                ReplicaStatus { group: group_status, moves, ..raft_status(group, id) }
             }
         };
         if !problem.is_empty() {
             "stopped".clone_into(&mut status.role);
-            status.problem = problem;
+            status.last_error = problem;
         }
         status
     }
 }
 
-fn stopped(gid: GroupId, problem: String) -> ReplicaStatus {
-    ReplicaStatus { gid: gid.get(), role: "stopped".to_owned(), problem, ..ReplicaStatus::default() }
+fn stopped_status(gid: GroupId, last_error: String) -> ReplicaStatus {
+    ReplicaStatus { gid: gid.get(), role: "stopped".to_owned(), last_error, ..ReplicaStatus::default() }
 }
 
 /// What this node did of moves into the group, and how it slowed writers for moves away from it.
-fn moves(status: &NodeStatus, id: ReplicaId, leads: bool, group: Option<&GroupStatus>) -> Vec<MoveProgress> {
+fn move_progress(
+    status: &NodeStatus,
+    id: ReplicaId,
+    is_leader: bool,
+    group: Option<&GroupStatus>,
+) -> Vec<MoveProgress> {
     let phase = |shard: ShardId| {
         let shards = group.into_iter().flat_map(|group| &group.shards);
         shards
@@ -132,23 +142,25 @@ fn moves(status: &NodeStatus, id: ReplicaId, leads: bool, group: Option<&GroupSt
     let phase_at = |shard, config: ConfigNum| {
         phase(shard).filter(|(_, at)| *at == config.get()).map_or(ShardPhase::Absent, |(phase, _)| phase)
     };
-    if !leads {
-        status.moves.forget(id.gid);
+    if !is_leader {
+        status.moves.remove_group(id.gid);
     }
-    let mut moves = status.moves.of(id.gid, phase_at);
-    let leaves = |shard| matches!(phase(shard), Some((ShardPhase::BePulling | ShardPhase::Sealed, _)));
-    status.write_throttle.forget(id.gid, leaves);
-    moves.extend(status.write_throttle.of(id.gid).into_iter().map(|(shard, config, slowed)| MoveProgress {
-        shard: shard.get(),
-        config: config.get(),
-        from: id.gid.get(),
-        slowed_ms: u64::try_from(slowed.as_millis()).unwrap_or(u64::MAX),
-        ..MoveProgress::default()
+    let mut moves = status.moves.moves_into(id.gid, phase_at);
+    let is_outgoing = |shard| matches!(phase(shard), Some((ShardPhase::BePulling | ShardPhase::Sealed, _)));
+    status.write_throttle.retain_moving(id.gid, is_outgoing);
+    moves.extend(status.write_throttle.delays(id.gid).into_iter().map(|(shard, config, slowed)| {
+        MoveProgress {
+            shard: shard.get(),
+            config: config.get(),
+            from: id.gid.get(),
+            throttled_ms: u64::try_from(slowed.as_millis()).unwrap_or(u64::MAX),
+            ..MoveProgress::default()
+        }
     }));
     moves
 }
 
-fn raft<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatus {
+fn raft_status<M: StateMachine>(group: &Group<M>, id: ReplicaId) -> ReplicaStatus {
     let raft = group.status();
     let member = |voter: bool| {
         move |(member, peer): (&flotilla_types::MemberId, &flotilla_raft_store::Peer)| MemberStatus {

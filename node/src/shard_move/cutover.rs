@@ -35,7 +35,7 @@ impl Cutovers {
     }
 
     /// Returns whether the final chunk of `shard` is in the proposal queue of group `gid`.
-    pub fn has(&self, gid: GroupId, shard: ShardId) -> bool {
+    pub fn contains(&self, gid: GroupId, shard: ShardId) -> bool {
         self.0.borrow().contains(&(gid, shard))
     }
 

@@ -30,7 +30,7 @@ const BUSY_DELTA_CHUNK_BYTES: usize = 256 * 1024;
 /// queueing.
 const CATCH_UP_CHUNK_BYTES: usize = 1024 * 1024;
 /// How long a slot stays reserved between two chunks. After that, the move's leader has probably changed.
-const KEEP: Duration = Duration::from_secs(1);
+const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// A chunk is charged to the rate limit in slices, this many per second. The rate limiter does not refund a
 /// cancelled wait, so this bounds what a cancelled move costs the others.
 const SLICES_PER_SECOND: u64 = 20;
@@ -55,36 +55,36 @@ pub struct MoveLimiter(Arc<Inner>);
 
 struct Inner {
     topology: Topology,
-    own: MoveLimits,
+    node_limits: MoveLimits,
     slots: Arc<Semaphore>,
     /// The current number of slots, including those in use.
-    slots_now: Mutex<usize>,
+    slot_count: Mutex<usize>,
     /// The slots of moves that are between two chunks, and since when.
-    kept: Mutex<BTreeMap<MoveKey, (Slot, Instant)>>,
+    reserved: Mutex<BTreeMap<MoveKey, (Slot, Instant)>>,
     rate: RateLimiter,
 }
 
 impl MoveLimiter {
-    /// Creates a limiter that applies `own` where the cluster settings in `topology` do not override it.
-    pub fn new(topology: Topology, own: MoveLimits) -> Self {
+    /// Creates a limiter that applies `node_limits` where the cluster settings in `topology` do not override it.
+    pub fn new(topology: Topology, node_limits: MoveLimits) -> Self {
         Self(Arc::new(Inner {
             topology,
-            own,
-            slots: Arc::new(Semaphore::new(own.moves_max)),
-            slots_now: Mutex::new(own.moves_max),
-            kept: Mutex::default(),
-            rate: RateLimiter::new(own.bytes_per_second),
+            node_limits,
+            slots: Arc::new(Semaphore::new(node_limits.moves_max)),
+            slot_count: Mutex::new(node_limits.moves_max),
+            reserved: Mutex::default(),
+            rate: RateLimiter::new(node_limits.bytes_per_second),
         }))
     }
 
     fn limits(&self) -> MoveLimits {
-        let settings = self.0.topology.now().directory.settings.unwrap_or_default();
-        let own = self.0.own;
+        let settings = self.0.topology.current().registry.settings.unwrap_or_default();
+        let node_limits = self.0.node_limits;
         let moves_max = settings.moves_max.and_then(|moves| usize::try_from(moves).ok());
         MoveLimits {
-            moves_max: moves_max.unwrap_or(own.moves_max).max(1),
-            bytes_per_second: settings.move_bytes_per_second.unwrap_or(own.bytes_per_second),
-            ..own
+            moves_max: moves_max.unwrap_or(node_limits.moves_max).max(1),
+            bytes_per_second: settings.move_bytes_per_second.unwrap_or(node_limits.bytes_per_second),
+            ..node_limits
         }
     }
 
@@ -93,8 +93,8 @@ impl MoveLimiter {
         let mut acquire = pin!(self.0.slots.clone().acquire_owned());
         loop {
             self.resize(self.limits().moves_max);
-            self.0.kept.lock().retain(|_, (_, since)| since.elapsed() < KEEP);
-            if let Ok(slot) = timeout(KEEP, acquire.as_mut()).await {
+            self.0.reserved.lock().retain(|_, (_, since)| since.elapsed() < SLOT_RESERVATION_TIMEOUT);
+            if let Ok(slot) = timeout(SLOT_RESERVATION_TIMEOUT, acquire.as_mut()).await {
                 return slot.ok();
             }
         }
@@ -102,35 +102,35 @@ impl MoveLimiter {
 
     /// Reserves `slot` for the move's next chunk, unless the limit has been lowered below the number of
     /// slots.
-    pub(super) fn keep_slot(&self, key: MoveKey, slot: Slot) {
-        let wanted = self.limits().moves_max;
-        let mut now = self.0.slots_now.lock();
-        if *now > wanted {
-            *now -= 1;
+    pub(super) fn reserve_slot(&self, key: MoveKey, slot: Slot) {
+        let target = self.limits().moves_max;
+        let mut count = self.0.slot_count.lock();
+        if *count > target {
+            *count -= 1;
             slot.forget();
         } else {
-            self.0.kept.lock().insert(key, (slot, Instant::now()));
+            self.0.reserved.lock().insert(key, (slot, Instant::now()));
         }
     }
 
     /// Takes the slot that is reserved for the move. Dropping the slot frees it.
     pub(super) fn take_slot(&self, key: MoveKey) -> Option<Slot> {
-        self.0.kept.lock().remove(&key).map(|(slot, _)| slot)
+        self.0.reserved.lock().remove(&key).map(|(slot, _)| slot)
     }
 
     /// Returns the number of moves that hold a slot.
     pub(super) fn slots_in_use(&self) -> usize {
-        self.0.slots_now.lock().saturating_sub(self.0.slots.available_permits())
+        self.0.slot_count.lock().saturating_sub(self.0.slots.available_permits())
     }
 
-    fn resize(&self, wanted: usize) {
-        let mut now = self.0.slots_now.lock();
-        if wanted > *now {
-            self.0.slots.add_permits(wanted - *now);
-            *now = wanted;
-        } else if wanted < *now {
-            // Slots that are in use are removed by `keep_slot`.
-            *now -= self.0.slots.forget_permits(*now - wanted);
+    fn resize(&self, target: usize) {
+        let mut count = self.0.slot_count.lock();
+        if target > *count {
+            self.0.slots.add_permits(target - *count);
+            *count = target;
+        } else if target < *count {
+            // Slots that are in use are removed by `reserve_slot`.
+            *count -= self.0.slots.forget_permits(*count - target);
         }
     }
 
@@ -144,9 +144,9 @@ impl MoveLimiter {
                 return;
             }
             let slice = remaining.min(rate.div_ceil(SLICES_PER_SECOND));
-            let rate_changed = topology.wait_for(|known| {
-                let set = known.directory.settings.and_then(|settings| settings.move_bytes_per_second);
-                set.unwrap_or(self.0.own.bytes_per_second) != rate
+            let rate_changed = topology.wait_for(|cached| {
+                let configured = cached.registry.settings.and_then(|settings| settings.move_bytes_per_second);
+                configured.unwrap_or(self.0.node_limits.bytes_per_second) != rate
             });
             tokio::select! {
                 biased;
@@ -159,7 +159,7 @@ impl MoveLimiter {
     /// Returns the size of the chunk to request at `cursor`. `is_idle` means that there is no client traffic.
     pub(super) fn chunk_bytes(&self, cursor: &TransferCursor, is_idle: bool) -> usize {
         let MoveLimits { moves_max, bytes_per_second, chunk_bytes } = self.limits();
-        let wanted = match cursor.phase() {
+        let target = match cursor.phase() {
             _ if is_idle => chunk_bytes,
             TransferPhase::Rows => BUSY_BASE_CHUNK_BYTES,
             // A round has failed to shrink, or the shard is sealed.
@@ -169,7 +169,7 @@ impl MoveLimiter {
         // Under a rate limit each move should still request two chunks a second, because the source's write
         // throttle expires between rarer requests.
         let rate = usize::try_from(bytes_per_second).ok().filter(|rate| *rate > 0).unwrap_or(usize::MAX);
-        wanted.min((rate / moves_max / 2).max(BUSY_DELTA_CHUNK_BYTES)).min(chunk_bytes)
+        target.min((rate / moves_max / 2).max(BUSY_DELTA_CHUNK_BYTES)).min(chunk_bytes)
     }
 }
 
@@ -179,7 +179,7 @@ mod tests {
     use std::pin::Pin;
     use std::sync::Arc;
 
-    use flotilla_proto::ctrl_v1::{ClusterSettings, Directory};
+    use flotilla_proto::ctrl_v1::{ClusterSettings, Registry};
     use flotilla_raft_store::{RocksDisk, RocksOptions};
     use flotilla_types::{ConfigNum, GroupId, ShardId};
 
@@ -193,8 +193,8 @@ mod tests {
         (dir, topology)
     }
 
-    async fn is_waiting(turn: Pin<&mut impl Future<Output = Option<Slot>>>) -> bool {
-        timeout(Duration::from_millis(100), turn).await.is_err()
+    async fn is_waiting(acquire: Pin<&mut impl Future<Output = Option<Slot>>>) -> bool {
+        timeout(Duration::from_millis(100), acquire).await.is_err()
     }
 
     fn limiter(topology: &Topology, moves_max: usize, bytes_per_second: u64) -> MoveLimiter {
@@ -229,14 +229,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_shard_keeps_its_slot_from_chunk_to_chunk_until_none_comes() {
+    async fn slot_stays_reserved_between_chunks_until_timeout() {
         let (dir, topology) = topology("slots");
         let limiter = limiter(&topology, 1, 0);
         let key = |shard| MoveKey { gid: GroupId(1), config: ConfigNum(1), shard: ShardId(shard) };
         let slot = limiter.acquire_slot().await.expect("it is free");
         let mut other = pin!(limiter.acquire_slot());
         assert!(is_waiting(other.as_mut()).await, "one at a time");
-        limiter.keep_slot(key(1), slot);
+        limiter.reserve_slot(key(1), slot);
         assert!(is_waiting(other.as_mut()).await, "between two chunks it is not free");
         let slot = limiter.take_slot(key(1)).expect("it was kept");
         assert!(limiter.take_slot(key(1)).is_none() && is_waiting(other.as_mut()).await);
@@ -244,15 +244,15 @@ mod tests {
         drop(slot);
         let slot = other.await.expect("its turn");
         // The move of this one is led elsewhere from now on.
-        limiter.keep_slot(key(2), slot);
+        limiter.reserve_slot(key(2), slot);
         let start = Instant::now();
         let slot = limiter.acquire_slot().await.expect("nobody took it up");
-        assert!(start.elapsed() <= 2 * KEEP, "{:?}", start.elapsed());
+        assert!(start.elapsed() <= 2 * SLOT_RESERVATION_TIMEOUT, "{:?}", start.elapsed());
         // A node that copies three at a time is told to copy one: two go without waiting for the end of their
         // moves.
         let set = |revision, moves_max| {
             let settings = Some(ClusterSettings { moves_max, ..ClusterSettings::default() });
-            topology.learn(None, Some(Directory { revision, settings, ..Directory::default() }));
+            topology.update(None, Some(Registry { revision, settings, ..Registry::default() }));
         };
         set(1, Some(3));
         let all = [
@@ -261,7 +261,7 @@ mod tests {
             limiter.acquire_slot().await.expect("a third"),
         ];
         set(2, Some(1));
-        all.into_iter().zip(3..).for_each(|(slot, shard)| limiter.keep_slot(key(shard), slot));
+        all.into_iter().zip(3..).for_each(|(slot, shard)| limiter.reserve_slot(key(shard), slot));
         assert_eq!((3..=5).filter(|shard| limiter.take_slot(key(*shard)).is_some()).count(), 1);
         std::fs::remove_dir_all(&dir).expect("own directory");
     }
@@ -272,7 +272,7 @@ mod tests {
         let limiter = limiter(&topology, 2, 1000);
         let set = |revision, move_bytes_per_second, moves_max| {
             let settings = Some(ClusterSettings { move_bytes_per_second, moves_max, ..Default::default() });
-            topology.learn(None, Some(Directory { revision, settings, ..Directory::default() }));
+            topology.update(None, Some(Registry { revision, settings, ..Registry::default() }));
         };
         let timed = async |bytes| {
             let start = Instant::now();
@@ -288,8 +288,8 @@ mod tests {
         drop(held);
         set(3, Some(u64::MAX), Some(1));
         assert_eq!(timed(1 << 20).await, 0, "a huge limit");
-        let one = limiter.acquire_slot().await;
-        assert!(one.is_some() && limiter.0.slots.available_permits() == 0, "one at a time");
+        let slot = limiter.acquire_slot().await;
+        assert!(slot.is_some() && limiter.0.slots.available_permits() == 0, "one at a time");
         set(4, None, None);
         assert!(limiter.acquire_slot().await.is_some(), "the node's own again");
         assert_eq!(timed(500).await, 500);

@@ -32,13 +32,13 @@ mod write_throttle;
 pub use cutover::Cutovers;
 pub use executor::ShardKvExecutor;
 pub use limiter::{MoveLimiter, MoveLimits};
-pub use progress::{DELETING, MoveKey, MoveTracker, STEPS};
+pub use progress::{MOVE_STEPS, MoveKey, MoveTracker, STEP_DELETING};
 pub use source::MoveSource;
 pub use target::MoveTarget;
 pub use write_throttle::WriteThrottle;
 
 use crate::controller::topology::Topology;
-use crate::scheduler::load::Loads;
+use crate::scheduler::load::LoadTracker;
 
 /// The state that all shard moves on one node share. Cheap to clone.
 #[derive(Clone)]
@@ -52,12 +52,12 @@ pub struct ShardMoves {
     /// The shards whose final chunk has been proposed on this node.
     pub cutovers: Cutovers,
     /// The node's operation counters, which tell a move how much client traffic there is.
-    loads: Loads,
+    loads: LoadTracker,
 }
 
 impl ShardMoves {
     /// Creates the state. `limits` apply where the cluster settings in `topology` do not override them.
-    pub fn new(topology: Topology, loads: Loads, limits: MoveLimits) -> Self {
+    pub fn new(topology: Topology, loads: LoadTracker, limits: MoveLimits) -> Self {
         Self {
             progress: MoveTracker::default(),
             limiter: MoveLimiter::new(topology, limits),

@@ -12,16 +12,16 @@ use flotilla_types::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::replica::reconciler::Failure;
+use crate::replica::reconciler::ActionError;
 
 /// The maximum number of chunks of one group that are prefetched or in flight. Each takes up to 4 MiB.
 const CHUNKS_MAX: usize = 8;
 
-type Answer = Result<GetShardsDataResponse, Failure>;
+type FetchResult = Result<GetShardsDataResponse, ActionError>;
 
 /// The prefetched chunks of one group, at most one per shard.
 #[derive(Default)]
-pub struct Prefetcher(Mutex<BTreeMap<u32, (GetShardsDataRequest, oneshot::Receiver<Answer>)>>);
+pub struct Prefetcher(Mutex<BTreeMap<u32, (GetShardsDataRequest, oneshot::Receiver<FetchResult>)>>);
 
 impl Prefetcher {
     /// Spawns `fetch`, which sends `request`, unless `CHUNKS_MAX` chunks are prefetched already.
@@ -34,24 +34,24 @@ impl Prefetcher {
         is_pulling: impl Fn(ShardId) -> bool,
         fetch: F,
     ) where
-        F: Future<Output = Answer> + Send + 'static,
+        F: Future<Output = FetchResult> + Send + 'static,
     {
         let mut chunks = self.0.lock();
         chunks.retain(|shard, _| is_pulling(ShardId(*shard)));
         if chunks.len() >= CHUNKS_MAX {
             return;
         }
-        let (sender, answer) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         // A closed channel means that the chunk is no longer needed.
         spawner.spawn(async move { drop(sender.send(fetch.await)) });
-        chunks.insert(request.shard, (request, answer));
+        chunks.insert(request.shard, (request, receiver));
     }
 
     /// Returns the prefetched answer to `request`, if there is one. The chunk size need not match.
-    pub async fn take(&self, request: &GetShardsDataRequest) -> Option<Answer> {
-        let (prefetched, answer) = self.0.lock().remove(&request.shard)?;
+    pub async fn take(&self, request: &GetShardsDataRequest) -> Option<FetchResult> {
+        let (prefetched, receiver) = self.0.lock().remove(&request.shard)?;
         let matches = GetShardsDataRequest { bytes_max: request.bytes_max, ..prefetched } == *request;
-        if matches { answer.await.ok() } else { None }
+        if matches { receiver.await.ok() } else { None }
     }
 }
 
@@ -66,29 +66,28 @@ mod tests {
         GetShardsDataRequest { shard, cursor, bytes_max, ..GetShardsDataRequest::default() }
     }
 
-    fn answer(applied: u64) -> GetShardsDataResponse {
+    fn response(applied: u64) -> GetShardsDataResponse {
         GetShardsDataResponse { applied, ..GetShardsDataResponse::default() }
     }
 
     #[tokio::test]
     async fn only_the_requested_chunk_is_returned() {
         let (prefetcher, spawner) = (Prefetcher::default(), Spawner::default());
-        let ask =
-            |shard, counter| {
-                prefetcher.start(&spawner, request(shard, counter, 100), |_| true, async move {
-                    Ok(answer(counter))
-                });
-            };
-        ask(1, 7);
+        let prefetch = |shard, counter| {
+            prefetcher.start(&spawner, request(shard, counter, 100), |_| true, async move {
+                Ok(response(counter))
+            });
+        };
+        prefetch(1, 7);
         assert_eq!(prefetcher.take(&request(2, 7, 100)).await, None);
-        assert_eq!(prefetcher.take(&request(1, 7, 50)).await, Some(Ok(answer(7))));
+        assert_eq!(prefetcher.take(&request(1, 7, 50)).await, Some(Ok(response(7))));
         assert_eq!(prefetcher.take(&request(1, 7, 100)).await, None, "once");
-        ask(1, 7);
+        prefetch(1, 7);
         assert_eq!(prefetcher.take(&request(1, 8, 100)).await, None, "another one");
-        (0..100).for_each(|shard| ask(shard, 7));
+        (0..100).for_each(|shard| prefetch(shard, 7));
         assert!(prefetcher.0.lock().len() <= CHUNKS_MAX);
-        assert_eq!(prefetcher.take(&request(0, 7, 100)).await, Some(Ok(answer(7))), "nothing was evicted");
-        let other = async { Ok(answer(9)) };
+        assert_eq!(prefetcher.take(&request(0, 7, 100)).await, Some(Ok(response(7))), "nothing was evicted");
+        let other = async { Ok(response(9)) };
         prefetcher.start(&spawner, request(100, 9, 100), |shard| shard == ShardId(1), other);
         assert_eq!(
             prefetcher.0.lock().keys().copied().collect::<Vec<_>>(),

@@ -4,11 +4,11 @@ use flotilla_env::Environment;
 use flotilla_env::failpoints::probe;
 use flotilla_proto::kv_v1::{
     Code, DeleteShardsDataRequest, DeleteShardsDataResponse, GetShardsDataRequest, GetShardsDataResponse,
-    Reply, TransferAnswer, TransferPhase, command,
+    Reply, TransferPhase, TransferReply, command,
 };
 use flotilla_raft_store::{Group, ReadError};
 use flotilla_shardkv::ShardKv;
-use flotilla_shardkv::api::{Answer, Query};
+use flotilla_shardkv::api::{Query, QueryResult};
 use flotilla_types::limits::{CHUNK_BYTES, MESSAGE_BYTES_MAX};
 use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 
@@ -36,25 +36,25 @@ impl MoveSource {
     ) -> GetShardsDataResponse {
         let gid = GroupId(request.gid);
         let Some(group) = group else {
-            return refused(Code::NotReady, "this node hosts no replica of the group");
+            return refusal_response(Code::NotReady, "this node hosts no replica of the group");
         };
-        if request.leader && !group.is_leader() {
+        if request.leader_only && !group.is_leader() {
             let hint = Some(leader_hint(gid, group.leader()));
             return GetShardsDataResponse {
                 hint,
-                ..refused(Code::WrongLeader, "another replica leads: ask it")
+                ..refusal_response(Code::WrongLeader, "another replica leads: ask it")
             };
         }
         let first = read_chunk(&group, request);
         let answer = match first {
-            Ok(TransferAnswer::SealFirst) => match self.seal(&group, request).await {
+            Ok(TransferReply::NeedsSeal) => match self.seal(&group, request).await {
                 Ok(()) => read_chunk(&group, request),
                 Err(reply) => return from_reply(reply),
             },
             answer => answer,
         };
         match answer {
-            Ok(TransferAnswer::Chunk(chunk)) => {
+            Ok(TransferReply::Chunk(chunk)) => {
                 if chunk.is_sealed() {
                     self.moves.write_throttle.release(gid, ShardId(request.shard));
                 } else {
@@ -71,13 +71,15 @@ impl MoveSource {
                     ..GetShardsDataResponse::default()
                 }
             }
-            Ok(TransferAnswer::OutDated) => {
-                self.env.faults.seen(probe::STALE_CONFIG_REFUSED);
-                refused(Code::OutDated, "the move is over here")
+            Ok(TransferReply::OutDated) => {
+                self.env.faults.hit(probe::STALE_CONFIG_REFUSED);
+                refusal_response(Code::OutDated, "the move is over here")
             }
-            Ok(TransferAnswer::NotReady) => refused(Code::NotReady, "not at that configuration yet"),
-            Ok(TransferAnswer::SealFirst) => refused(Code::NotReady, "the seal is not applied here yet"),
-            Err(error) => refused(Code::NotReady, &format!("the replica cannot read: {error}")),
+            Ok(TransferReply::NotReady) => refusal_response(Code::NotReady, "not at that configuration yet"),
+            Ok(TransferReply::NeedsSeal) => {
+                refusal_response(Code::NotReady, "the seal is not applied here yet")
+            }
+            Err(error) => refusal_response(Code::NotReady, &format!("the replica cannot read: {error}")),
         }
     }
 
@@ -90,7 +92,7 @@ impl MoveSource {
         };
         let shard = ShardId(request.shard);
         let rate = self.moves.loads.write_rate(shard);
-        self.moves.write_throttle.round(gid, shard, ConfigNum(request.config), cursor.rounds, rate);
+        self.moves.write_throttle.on_delta_round(gid, shard, ConfigNum(request.config), cursor.rounds, rate);
     }
 
     async fn seal(&self, group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Result<(), Reply> {
@@ -98,9 +100,9 @@ impl MoveSource {
             shard: request.shard,
             config: request.config,
             cursor: request.cursor.clone(),
-            now_ms: group.stamp().await,
+            now_ms: group.command_timestamp().await,
         };
-        commit(group, command::Kind::Seal(seal)).await.inspect(|()| self.env.faults.seen(probe::MOVE_SEALED))
+        commit(group, command::Kind::Seal(seal)).await.inspect(|()| self.env.faults.hit(probe::MOVE_SEALED))
     }
 
     /// Deletes a shard that the target has installed. Idempotent.
@@ -113,10 +115,10 @@ impl MoveSource {
             let message = "this node hosts no replica of the group".to_owned();
             return DeleteShardsDataResponse { code: Code::NotReady.into(), hint: None, message };
         };
-        let at = command::AtConfig { shard: request.shard, config: request.config };
+        let at = command::MoveId { shard: request.shard, config: request.config };
         match commit(&group, command::Kind::DeleteShards(at)).await {
             Ok(()) => {
-                self.env.faults.seen(probe::MOVE_DELETED);
+                self.env.faults.hit(probe::MOVE_DELETED);
                 DeleteShardsDataResponse { code: Code::Ok.into(), hint: None, message: String::new() }
             }
             Err(reply) => {
@@ -126,22 +128,22 @@ impl MoveSource {
     }
 }
 
-fn read_chunk(group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Result<TransferAnswer, ReadError> {
-    let asked = usize::try_from(request.bytes_max).unwrap_or(usize::MAX);
+fn read_chunk(group: &Group<ShardKv>, request: &GetShardsDataRequest) -> Result<TransferReply, ReadError> {
+    let requested = usize::try_from(request.bytes_max).unwrap_or(usize::MAX);
     let query = Query::Transfer {
         shard: ShardId(request.shard),
         config: ConfigNum(request.config),
         cursor: request.cursor.clone(),
         seal: request.seal,
-        bytes_max: if asked == 0 { CHUNK_BYTES } else { asked.min(MESSAGE_BYTES_MAX / 4) },
+        bytes_max: if requested == 0 { CHUNK_BYTES } else { requested.min(MESSAGE_BYTES_MAX / 4) },
     };
     match group.read_local(query)? {
-        Answer::Transfer(answer) => Ok(answer),
+        QueryResult::Transfer(answer) => Ok(answer),
         _ => Err(ReadError::Failed("the state machine returned the wrong kind of answer".to_owned())),
     }
 }
 
-fn refused(code: Code, message: &str) -> GetShardsDataResponse {
+fn refusal_response(code: Code, message: &str) -> GetShardsDataResponse {
     GetShardsDataResponse {
         code: code.into(),
         message: message.to_owned(),

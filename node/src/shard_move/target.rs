@@ -8,11 +8,11 @@ use flotilla_env::failpoints::failpoint;
 use flotilla_proto::ctrl_v1::ShardConfig;
 use flotilla_proto::kv_v1::{
     Chunk, Code, DeleteShardsDataRequest, GetShardsDataRequest, GetShardsDataResponse, ShardPhase,
-    TransferAnswer, TransferCursor, TransferPhase,
+    TransferCursor, TransferPhase, TransferReply,
 };
 use flotilla_raft_store::Group;
 use flotilla_shardkv::{Outcome, ShardKv};
-use flotilla_types::mutants::{self, Bug};
+use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{ConfigNum, GroupId, ShardId, Wire};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -23,8 +23,8 @@ use super::limiter::Slot;
 use super::prefetch::Prefetcher;
 use super::{MoveKey, ShardMoves};
 use crate::controller::topology::Topology;
-use crate::replica::peers::Peers;
-use crate::replica::reconciler::Failure;
+use crate::replica::peers::GroupClient;
+use crate::replica::reconciler::ActionError;
 
 /// The chunk size until a chunk has arrived quickly. On a slow link, larger chunks would hit the peer timeout.
 const SLOW_LINK_CHUNK_BYTES: usize = 1024 * 1024;
@@ -36,7 +36,7 @@ pub struct MoveTarget {
     group: Group<ShardKv>,
     env: Environment,
     topology: Topology,
-    peers: Peers,
+    peers: GroupClient,
     moves: ShardMoves,
     prefetcher: Prefetcher,
     pulls: Mutex<BTreeMap<ShardId, PullState>>,
@@ -58,9 +58,9 @@ impl PullState {
         if std::mem::take(&mut self.link_is_fast) { bytes } else { bytes.min(SLOW_LINK_CHUNK_BYTES) }
     }
 
-    fn observe_fetch(&mut self, bytes: usize, took: Duration) {
+    fn observe_fetch(&mut self, bytes: usize, elapsed: Duration) {
         let chunks = bytes.max(SLOW_LINK_CHUNK_BYTES) as f64 / SLOW_LINK_CHUNK_BYTES as f64;
-        self.link_is_fast = took <= FAST_LINK_TIME.mul_f64(chunks);
+        self.link_is_fast = elapsed <= FAST_LINK_TIME.mul_f64(chunks);
     }
 }
 
@@ -70,7 +70,7 @@ impl MoveTarget {
         group: Group<ShardKv>,
         env: Environment,
         topology: Topology,
-        peers: Peers,
+        peers: GroupClient,
         moves: ShardMoves,
     ) -> Self {
         Self {
@@ -93,36 +93,36 @@ impl MoveTarget {
         from: GroupId,
         cursor: TransferCursor,
         seal: bool,
-    ) -> Result<Outcome, Failure> {
+    ) -> Result<Outcome, ActionError> {
         self.fail_if_unreachable(from, seal)?;
         // A group is torn down only after it has settled its moves. This group is still pulling, so the move
         // was rolled back.
-        if self.topology.now().directory.departed(from.get(), config.previous().get()) {
-            return Ok(Outcome::Transfer(TransferAnswer::OutDated));
+        if self.topology.current().registry.has_departed(from.get(), config.previous().get()) {
+            return Ok(Outcome::Transfer(TransferReply::OutDated));
         }
         let key = self.key(shard, config);
         let slot = self.acquire_slot(key, from, &cursor, seal).await;
         // The wait for the slot may have been long.
         self.fail_if_unreachable(from, seal)?;
-        let request = self.paced_request(key, from, cursor, seal).await;
+        let request = self.throttled_request(key, from, cursor, seal).await;
         let Some(chunk) = self.fetch(key, from, request).await? else {
-            return Ok(Outcome::Transfer(TransferAnswer::OutDated));
+            return Ok(Outcome::Transfer(TransferReply::OutDated));
         };
         self.with_state(shard, |state| state.has_final_chunk = chunk.last.is_some());
-        if chunk.last.is_some() && mutants::is(Bug::DeleteBeforeInstall) {
+        if chunk.last.is_some() && mutants::is_injected(Mutant::DeleteBeforeInstall) {
             drop(self.delete_at_source(shard, config, from).await);
         }
         if let Some(slot) = slot {
-            self.moves.limiter.keep_slot(key, slot);
+            self.moves.limiter.reserve_slot(key, slot);
         }
-        Ok(Outcome::Transfer(TransferAnswer::Chunk(chunk)))
+        Ok(Outcome::Transfer(TransferReply::Chunk(chunk)))
     }
 
     // An unreachable source must not occupy slots that other moves could use. A seal request holds no slot,
     // and writers may be waiting for it, so it is always attempted.
-    fn fail_if_unreachable(&self, from: GroupId, seal: bool) -> Result<(), Failure> {
-        match !seal && self.peers.is_silent(from) {
-            true => Err(Failure(format!("group {from} did not answer a moment ago"))),
+    fn fail_if_unreachable(&self, from: GroupId, seal: bool) -> Result<(), ActionError> {
+        match !seal && self.peers.is_unresponsive(from) {
+            true => Err(ActionError(format!("group {from} did not answer a moment ago"))),
             false => Ok(()),
         }
     }
@@ -136,25 +136,25 @@ impl MoveTarget {
         cursor: &TransferCursor,
         seal: bool,
     ) -> Option<Slot> {
-        let kept = self.moves.limiter.take_slot(key);
+        let reserved = self.moves.limiter.take_slot(key);
         if seal {
             return None;
         }
-        if kept.is_some() || cursor.phase() == TransferPhase::Delta {
-            return kept;
+        if reserved.is_some() || cursor.phase() == TransferPhase::Delta {
+            return reserved;
         }
         self.unless_rolled_back(key, from, self.moves.limiter.acquire_slot()).await.flatten()
     }
 
     // Waits out the duty cycle's pause, then builds the request for the next chunk.
-    async fn paced_request(
+    async fn throttled_request(
         &self,
         key: MoveKey,
         from: GroupId,
         cursor: TransferCursor,
         seal: bool,
     ) -> GetShardsDataRequest {
-        let (local_ops, is_base_copy) = (self.moves.loads.total(), cursor.phase() == TransferPhase::Rows);
+        let (local_ops, is_base_copy) = (self.moves.loads.total_ops(), cursor.phase() == TransferPhase::Rows);
         let (pause, is_idle) = self.with_state(key.shard, |state| {
             state.has_final_chunk = false;
             (state.duty_cycle.begin_chunk(local_ops, is_base_copy), state.duty_cycle.is_idle())
@@ -168,7 +168,7 @@ impl MoveTarget {
             gid: from.get(),
             shard: key.shard.get(),
             config: key.config.get(),
-            leader: cursor.phase() == TransferPhase::Delta,
+            leader_only: cursor.phase() == TransferPhase::Delta,
             cursor: Some(cursor),
             seal,
             bytes_max: self.env.faults.choose(failpoint::TINY_TRANSFER_CHUNK, chunk_bytes, 1),
@@ -182,9 +182,9 @@ impl MoveTarget {
         key: MoveKey,
         from: GroupId,
         request: GetShardsDataRequest,
-    ) -> Result<Option<Chunk>, Failure> {
-        self.moves.progress.asking(key, from, request.seal, self.env.clock.now_ms());
-        let began = Instant::now();
+    ) -> Result<Option<Chunk>, ActionError> {
+        self.moves.progress.on_chunk_requested(key, from, request.seal, self.env.clock.now_ms());
+        let started = Instant::now();
         let response = match self.prefetcher.take(&request).await {
             Some(response) => response?,
             None => self.send(from, request.clone()).await?,
@@ -192,10 +192,10 @@ impl MoveTarget {
         let bytes = response.chunk.len();
         self.with_state(key.shard, |state| {
             state.duty_cycle.observe_source(response.applied);
-            state.observe_fetch(bytes, began.elapsed());
+            state.observe_fetch(bytes, started.elapsed());
         });
         let Some(chunk) = decode_chunk(from, response)? else { return Ok(None) };
-        self.moves.progress.received(key, &chunk, bytes);
+        self.moves.progress.on_chunk_received(key, &chunk, bytes);
         // After the seal the shard's writers are waiting, so the rate limit no longer applies.
         if !request.seal {
             self.unless_rolled_back(key, from, self.moves.limiter.acquire_bytes(bytes as u64)).await;
@@ -213,25 +213,26 @@ impl MoveTarget {
         &self,
         from: GroupId,
         request: GetShardsDataRequest,
-    ) -> impl Future<Output = Result<GetShardsDataResponse, Failure>> + Send + use<> {
+    ) -> impl Future<Output = Result<GetShardsDataResponse, ActionError>> + Send + use<> {
         let (peers, config) = (self.peers.clone(), ConfigNum(request.config).previous());
-        async move { peers.ask(from, config, |peer| peer.get_shards_data(request.clone())).await }
+        async move { peers.call(from, config, |peer| peer.get_shards_data(request.clone())).await }
     }
 
-    // Awaits `waiting`, but stops early if a later configuration returns the shard to the source. The source
+    // Awaits `future`, but stops early if a later configuration returns the shard to the source. The source
     // then reports the rollback in its answer to the next request.
     async fn unless_rolled_back<T>(
         &self,
         key: MoveKey,
         from: GroupId,
-        waiting: impl Future<Output = T>,
+        future: impl Future<Output = T>,
     ) -> Option<T> {
-        let mut known = self.topology.watch();
-        let is_back = |config: &ShardConfig| config.number() > key.config && config.owner(key.shard) == from;
-        let rolled_back = async { drop(known.wait_for(|known| is_back(&known.config)).await) };
+        let mut topology_rx = self.topology.watch();
+        let is_rolled_back =
+            |config: &ShardConfig| config.number() > key.config && config.owner(key.shard) == from;
+        let rolled_back = async { drop(topology_rx.wait_for(|cached| is_rolled_back(&cached.config)).await) };
         tokio::select! {
             biased;
-            done = waiting => Some(done),
+            done = future => Some(done),
             () = rolled_back => None,
         }
     }
@@ -244,7 +245,7 @@ impl MoveTarget {
         let cursor = next_base_cursor(chunk)?;
         let is_idle = self.with_state(ShardId(chunk.shard), |state| state.duty_cycle.is_idle());
         let is_alone = self.moves.limiter.slots_in_use() <= 1;
-        (is_idle && is_alone || self.env.faults.fires(failpoint::HASTY_MOVE)).then_some(cursor)
+        (is_idle && is_alone || self.env.faults.fires(failpoint::FORCED_MOVE_PIPELINING)).then_some(cursor)
     }
 
     /// Called when a chunk has been proposed. If it is the final one, lets the shard's writes queue behind
@@ -257,21 +258,21 @@ impl MoveTarget {
     /// Called when the outcome of [`Self::pull`] has been applied.
     pub(super) fn chunk_committed(&self, shard: ShardId, config: ConfigNum) {
         let key = self.key(shard, config);
-        self.moves.progress.committed(key);
+        self.moves.progress.on_chunk_committed(key);
         if self.group.machine().phase(shard) != ShardPhase::Pulling {
             drop(self.moves.limiter.take_slot(key));
             self.pulls.lock().remove(&shard);
-            // This does nothing if the shard has arrived: `committed` has ended the move then.
-            self.moves.progress.end(key, "taken back");
+            // This does nothing if the shard has arrived: `on_chunk_committed` has ended the move then.
+            self.moves.progress.finish(key, "taken back");
         }
     }
 
     /// Called when fetching or committing a chunk has failed.
-    pub(super) fn chunk_failed(&self, shard: ShardId, config: ConfigNum, failure: &Failure) {
+    pub(super) fn chunk_failed(&self, shard: ShardId, config: ConfigNum, failure: &ActionError) {
         let key = self.key(shard, config);
         drop(self.moves.limiter.take_slot(key));
         self.pulls.lock().remove(&shard);
-        self.moves.progress.failed(key, &failure.0, self.env.clock.now_ms());
+        self.moves.progress.on_failure(key, &failure.0, self.env.clock.now_ms());
     }
 
     /// Tells the source group `from` to delete a shard that has arrived.
@@ -280,27 +281,39 @@ impl MoveTarget {
         shard: ShardId,
         config: ConfigNum,
         from: GroupId,
-    ) -> Result<Outcome, Failure> {
+    ) -> Result<Outcome, ActionError> {
         // A group is torn down only after it has settled everything, including this deletion.
-        if self.topology.now().directory.departed(from.get(), config.previous().get()) {
+        if self.topology.current().registry.has_departed(from.get(), config.previous().get()) {
             return Ok(Outcome::SourceDeleted);
         }
         let request = DeleteShardsDataRequest { gid: from.get(), shard: shard.get(), config: config.get() };
-        let answer = self.peers.ask(from, config.previous(), |peer| peer.delete_shards_data(request)).await?;
-        match answer.code() {
+        let response =
+            self.peers.call(from, config.previous(), |peer| peer.delete_shards_data(request)).await?;
+        match response.code() {
             Code::Ok => Ok(Outcome::SourceDeleted),
-            code => Err(Failure(format!("group {from} answered {code:?}: {}", answer.message))),
+            code => Err(ActionError(format!("group {from} answered {code:?}: {}", response.message))),
         }
     }
 
     /// Called when the outcome of [`Self::delete_at_source`] has been applied.
     pub(super) fn delete_committed(&self, shard: ShardId, config: ConfigNum) {
-        self.moves.progress.deleted(self.key(shard, config));
+        self.moves.progress.on_deleted(self.key(shard, config));
     }
 
     /// Called when [`Self::delete_at_source`], or committing its outcome, has failed.
-    pub(super) fn delete_failed(&self, shard: ShardId, config: ConfigNum, from: GroupId, failure: &Failure) {
-        self.moves.progress.not_deleted(self.key(shard, config), from, &failure.0, self.env.clock.now_ms());
+    pub(super) fn delete_failed(
+        &self,
+        shard: ShardId,
+        config: ConfigNum,
+        from: GroupId,
+        failure: &ActionError,
+    ) {
+        self.moves.progress.on_delete_failed(
+            self.key(shard, config),
+            from,
+            &failure.0,
+            self.env.clock.now_ms(),
+        );
     }
 
     fn key(&self, shard: ShardId, config: ConfigNum) -> MoveKey {
@@ -318,17 +331,19 @@ fn next_base_cursor(chunk: &Chunk) -> Option<TransferCursor> {
 }
 
 /// Returns the chunk in `response`, or `None` if the source is past the move.
-fn decode_chunk(from: GroupId, response: GetShardsDataResponse) -> Result<Option<Chunk>, Failure> {
+fn decode_chunk(from: GroupId, response: GetShardsDataResponse) -> Result<Option<Chunk>, ActionError> {
     match response.code() {
         Code::Ok => {}
         Code::OutDated => return Ok(None),
-        Code::NotReady => return Err(Failure(format!("group {from} is not ready: {}", response.message))),
-        code => return Err(Failure(format!("group {from} answered {code:?}: {}", response.message))),
+        Code::NotReady => {
+            return Err(ActionError(format!("group {from} is not ready: {}", response.message)));
+        }
+        code => return Err(ActionError(format!("group {from} answered {code:?}: {}", response.message))),
     }
     if crc32c::crc32c(&response.chunk) != response.crc32c {
-        return Err(Failure(format!("a chunk from group {from} arrived damaged")));
+        return Err(ActionError(format!("a chunk from group {from} arrived damaged")));
     }
-    Chunk::decode_from(response.chunk).map(Some).map_err(|error| Failure(error.to_string()))
+    Chunk::decode_from(response.chunk).map(Some).map_err(|error| ActionError(error.to_string()))
 }
 
 #[cfg(test)]

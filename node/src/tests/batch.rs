@@ -8,7 +8,7 @@ use flotilla_proto::kv_v1::shard_kv_service_client::ShardKvServiceClient;
 use flotilla_proto::kv_v1::{Code, CommandRequest, CommandStreamRequest, Op, Reply, TaggedCommand, WriteId};
 use flotilla_types::GroupId;
 
-use super::cluster::{Cluster, copy, now_ms, put};
+use super::cluster::{TestCluster, now_ms, put, to_bytes};
 use crate::cloud_migration::freeze::FreezeSpec;
 
 /// Returns a put of the key `k{number}` by a client of its own.
@@ -19,7 +19,7 @@ fn write(number: u64) -> Option<CommandRequest> {
 }
 
 /// Sends the commands in one message to the leader, or to a follower, and returns the replies in their order.
-async fn send(cluster: &Cluster, to_leader: bool, commands: Vec<Option<CommandRequest>>) -> Vec<Reply> {
+async fn send(cluster: &TestCluster, to_leader: bool, commands: Vec<Option<CommandRequest>>) -> Vec<Reply> {
     let node = (0..3).find(|node| cluster.replica(*node, GroupId(1)).is_leader() == to_leader);
     let address = cluster.nodes[node.expect("such a replica")].address().to_string();
     let env = Environment::real();
@@ -42,7 +42,7 @@ fn codes(replies: &[Reply]) -> Vec<Code> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_write_of_a_batch_gets_its_own_reply() {
-    let cluster = Cluster::start(1, 1).await;
+    let cluster = TestCluster::start(1, 1).await;
     assert_eq!(cluster.put("warm-up", "v").await.code(), Code::Ok);
     let (one, two) = (write(1), write(2));
 
@@ -59,6 +59,6 @@ async fn each_write_of_a_batch_gets_its_own_reply() {
     assert_eq!(codes(&mixed), [Code::ReadOnly, Code::Ok, Code::ReadOnly, Code::Ok]);
     assert_eq!((mixed[1].version, mixed[3].version), (first[2].version, first[0].version));
 
-    assert_eq!((cluster.get("k2").await, cluster.get("k5").await), (Some(copy("v")), None));
+    assert_eq!((cluster.get("k2").await, cluster.get("k5").await), (Some(to_bytes("v")), None));
     cluster.stop().await;
 }

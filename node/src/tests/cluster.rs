@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_cloud_migration::record::{Ack, Freeze, Group as RecordGroup, Record};
+use flotilla_cloud_migration::job::{FreezeAck, Job, JobFreeze, JobGroup as RecordGroup};
 use flotilla_env::Environment;
 use flotilla_proto::kv_v1::{Code, CommandRequest, Get, Op, Put, Reply, WriteId, op};
 use flotilla_raft_store::{Disk, Group, RocksDisk, RocksOptions};
@@ -20,25 +20,25 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cloud_migration::dumper::Dumper;
 use crate::cloud_migration::freeze::{self, FreezeSpec};
 use crate::cloud_migration::staging::StagingArea;
-use crate::replica::peers::Peers;
-use crate::{Node, NodeOptions, Settings};
+use crate::replica::peers::GroupClient;
+use crate::{Node, NodeOptions, NodeSettings};
 
 const CLUSTER: ClusterId = ClusterId(0xf107);
 /// The longest wait for anything that takes a moment.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub struct Cluster {
+pub struct TestCluster {
     pub nodes: Vec<Node>,
     pub shards: u32,
     pub groups: Vec<GroupId>,
     dirs: Vec<TempDir>,
     /// The nodes' own would be tidied: the controller knows nothing of these tests' migrations.
     staging_areas: Vec<StagingArea>,
-    next: AtomicU64,
+    next_id: AtomicU64,
 }
 
 fn free_addresses(count: usize) -> Vec<SocketAddr> {
-    (0..count).map(|_| SocketAddr::from(([127, 0, 0, 1], flotilla_test_support::ports::free()))).collect()
+    (0..count).map(|_| SocketAddr::from(([127, 0, 0, 1], flotilla_test_support::ports::allocate()))).collect()
 }
 
 async fn start_nodes(dirs: &[TempDir], shards: u32) -> Vec<Node> {
@@ -65,18 +65,18 @@ async fn start_nodes(dirs: &[TempDir], shards: u32) -> Vec<Node> {
 }
 
 async fn start_node(options: NodeOptions) -> Node {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         match Node::start(options.clone(), Environment::real()).await {
             Ok(node) => return node,
             // An earlier life lets go of its directory when its last connection has closed.
-            Err(error) => assert!(began.elapsed() < PATIENCE, "the node does not start: {error}"),
+            Err(error) => assert!(started.elapsed() < WAIT_TIMEOUT, "the node does not start: {error}"),
         }
         sleep(Duration::from_millis(50)).await;
     }
 }
 
-impl Cluster {
+impl TestCluster {
     pub async fn start(groups: u64, shards: u32) -> Self {
         let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
         let nodes = start_nodes(&dirs, shards).await;
@@ -85,13 +85,13 @@ impl Cluster {
         let staging_areas =
             dirs.iter().map(|dir| StagingArea::open(disk.clone(), &dir.path().join("test")).expect("opens"));
         let staging_areas = staging_areas.collect();
-        let cluster = Self { nodes, shards, groups, dirs, staging_areas, next: AtomicU64::new(1) };
+        let cluster = Self { nodes, shards, groups, dirs, staging_areas, next_id: AtomicU64::new(1) };
         cluster.join_groups().await;
         cluster
     }
 
     /// Stops all nodes, and starts them at other addresses.
-    pub async fn move_all(&mut self) {
+    pub async fn restart_at_new_addresses(&mut self) {
         join_all(std::mem::take(&mut self.nodes).into_iter().map(Node::stop)).await;
         self.nodes = start_nodes(&self.dirs, self.shards).await;
     }
@@ -99,25 +99,25 @@ impl Cluster {
     async fn join_groups(&self) {
         let groups = self.groups.iter().map(|gid| NewGroup { gid: gid.get(), nodes: vec![1, 2, 3] });
         let kind = Kind::Join(Join { groups: groups.collect() });
-        until("the groups join", || async {
+        wait_until("the groups join", || async {
             for controller in self.nodes.iter().filter_map(|node| node.replicas().controller()) {
                 // Refused, and remembered as refused, before every node has registered: so each attempt is a new request.
-                let request_id = self.next.fetch_add(1, Ordering::Relaxed);
+                let request_id = self.next_id.fetch_add(1, Ordering::Relaxed);
                 let command = Command { request_id, now_ms: now_ms(), kind: Some(kind.clone()) };
                 match controller.propose(command).await {
-                    Ok(answer) if answer.config == 1 => return true,
-                    answer => println!("not joined yet: {answer:?}"),
+                    Ok(response) if response.config == 1 => return true,
+                    response => println!("not joined yet: {response:?}"),
                 }
             }
             false
         })
         .await;
-        until("the groups settle", || async {
+        wait_until("the groups settle", || async {
             self.nodes.iter().all(|node| {
                 let settled = |gid| {
-                    node.replicas().shards(gid).is_some_and(|group| {
+                    node.replicas().shard_group(gid).is_some_and(|group| {
                         let machine = group.machine();
-                        machine.config() == ConfigNum(1) && !machine.exports().is_empty()
+                        machine.config() == ConfigNum(1) && !machine.exportable_shards().is_empty()
                     })
                 };
                 self.groups.iter().all(|gid| settled(*gid))
@@ -127,7 +127,7 @@ impl Cluster {
     }
 
     pub fn owner(&self, key: &[u8]) -> GroupId {
-        let config = self.nodes[0].restorer.topology.now().config.clone();
+        let config = self.nodes[0].restorer.topology.current().config.clone();
         config.owner(shard_of_key(key, self.shards))
     }
 
@@ -140,18 +140,18 @@ impl Cluster {
         Dumper { replicas, staging, metrics: Default::default() }
     }
 
-    pub fn peers(&self, node: usize) -> &Peers {
+    pub fn peers(&self, node: usize) -> &GroupClient {
         &self.nodes[node].restorer.peers
     }
 
     pub fn replica(&self, node: usize, gid: GroupId) -> Group<ShardKv> {
-        self.nodes[node].replicas().shards(gid).expect("every node has every group")
+        self.nodes[node].replicas().shard_group(gid).expect("every node has every group")
     }
 
     /// One operation at one node, as if a client had sent it there.
-    pub async fn at(&self, node: usize, key: &str, op: op::Kind) -> Reply {
+    pub async fn execute_on(&self, node: usize, key: &str, op: op::Kind) -> Reply {
         let commands = &self.nodes[node].commands;
-        let client = self.next.fetch_add(1, Ordering::Relaxed);
+        let client = self.next_id.fetch_add(1, Ordering::Relaxed);
         let id = WriteId { client, lane: 0, seq: 1, issued_at_ms: now_ms() };
         let gid = self.owner(key.as_bytes()).get();
         let op = Some(Op { kind: Some(op) });
@@ -159,11 +159,11 @@ impl Cluster {
     }
 
     /// One operation at whoever leads.
-    pub async fn op(&self, key: &str, op: op::Kind) -> Reply {
-        let began = Instant::now();
+    pub async fn execute(&self, key: &str, op: op::Kind) -> Reply {
+        let started = Instant::now();
         loop {
             for node in 0..self.nodes.len() {
-                let reply = self.at(node, key, op.clone()).await;
+                let reply = self.execute_on(node, key, op.clone()).await;
                 if !matches!(
                     reply.code(),
                     Code::WrongLeader | Code::Timeout | Code::NotReady | Code::Overloaded
@@ -171,33 +171,33 @@ impl Cluster {
                     return reply;
                 }
             }
-            assert!(began.elapsed() < PATIENCE, "no leader for {key}");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "no leader for {key}");
             sleep(Duration::from_millis(20)).await;
         }
     }
 
     pub async fn put(&self, key: &str, value: &str) -> Reply {
-        self.op(key, put(key, value, 0)).await
+        self.execute(key, put(key, value, 0)).await
     }
 
     pub async fn get(&self, key: &str) -> Option<Bytes> {
-        self.op(key, op::Kind::Get(Get { key: copy(key) })).await.value
+        self.execute(key, op::Kind::Get(Get { key: to_bytes(key) })).await.value
     }
 
     /// Freezes every group at once. Answers the acknowledgements and how long it took.
-    pub async fn freeze_all(&self, spec: FreezeSpec) -> (Vec<Ack>, Duration) {
-        let began = Instant::now();
+    pub async fn freeze_all(&self, spec: FreezeSpec) -> (Vec<FreezeAck>, Duration) {
+        let started = Instant::now();
         let acks = self.groups.iter().map(|gid| async move {
             loop {
                 match freeze::freeze(self.peers(0), *gid, ConfigNum(1), spec).await {
                     Ok(ack) => return ack,
-                    Err(failure) => assert!(began.elapsed() < PATIENCE, "{failure}"),
+                    Err(failure) => assert!(started.elapsed() < WAIT_TIMEOUT, "{failure}"),
                 }
                 sleep(Duration::from_millis(5)).await;
             }
         });
         let acks = join_all(acks).await;
-        (acks, began.elapsed())
+        (acks, started.elapsed())
     }
 
     pub async fn thaw_all(&self, freeze: u64) {
@@ -208,21 +208,21 @@ impl Cluster {
     }
 
     /// What the record of a migration says when every group has acknowledged.
-    pub fn record(&self, spec: FreezeSpec, acks: &[Ack]) -> Record {
+    pub fn frozen_job(&self, spec: FreezeSpec, acks: &[FreezeAck]) -> Job {
         let groups = self.groups.iter().zip(acks).map(|(gid, ack)| RecordGroup {
             gid: gid.get(),
             incarnation: 1,
             ack: Some(*ack),
             ..RecordGroup::default()
         });
-        Record {
+        Job {
             id: spec.migration,
             attempt: 1,
             cluster: CLUSTER.to_string(),
             shards: self.shards,
-            freeze: Some(Freeze { id: spec.freeze, config: 1, ..Freeze::default() }),
+            freeze: Some(JobFreeze { id: spec.freeze, config: 1, ..JobFreeze::default() }),
             groups: groups.collect(),
-            ..Record::default()
+            ..Job::default()
         }
     }
 
@@ -232,10 +232,10 @@ impl Cluster {
 }
 
 pub fn put(key: &str, value: &str, ttl_ms: u64) -> op::Kind {
-    op::Kind::Put(Put { key: copy(key), value: copy(value), ttl_ms })
+    op::Kind::Put(Put { key: to_bytes(key), value: to_bytes(value), ttl_ms })
 }
 
-pub fn copy(text: &str) -> Bytes {
+pub fn to_bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
@@ -245,22 +245,24 @@ pub fn now_ms() -> u64 {
 }
 
 /// Waits until something holds.
-pub async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
+pub async fn wait_until<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
     let wait = async {
-        while !holds().await {
+        while !condition().await {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("{what}: not within {} s", PATIENCE.as_secs()));
+    timeout(WAIT_TIMEOUT, wait)
+        .await
+        .unwrap_or_else(|_| panic!("{what}: not within {} s", WAIT_TIMEOUT.as_secs()));
 }
 
 // What is looked at here does not depend on the disk's promises, unless its time is to be measured.
-fn settings() -> Settings {
+fn settings() -> NodeSettings {
     let unsafe_no_fsync = std::env::var_os("FLOTILLA_TEST_FSYNC").is_none();
-    Settings {
+    NodeSettings {
         block_cache_bytes: 8 << 20,
         unsafe_no_fsync,
         balance_leaders_after_ms: 0,
-        ..Settings::default()
+        ..NodeSettings::default()
     }
 }

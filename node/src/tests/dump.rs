@@ -4,49 +4,49 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use flotilla_cloud_migration::command::Planned;
-use flotilla_cloud_migration::file::{Dumped, File};
-use flotilla_cloud_migration::record::Record;
+use flotilla_cloud_migration::command::FilePlan;
+use flotilla_cloud_migration::file::{DumpFile, FileMeta};
+use flotilla_cloud_migration::job::Job;
 use flotilla_dump::{DumpReader, RowKind};
 use flotilla_types::GroupId;
 use tokio_util::sync::CancellationToken;
 
-use super::cluster::Cluster;
+use super::cluster::TestCluster;
 
 /// The files of a dump, by key in the store: their bytes, and what the record has of them.
-pub type Dump = BTreeMap<String, (Vec<u8>, File)>;
+pub type Dump = BTreeMap<String, (Vec<u8>, DumpFile)>;
 
-pub fn planned(record: &Record, gid: GroupId, planned: Vec<Planned>) -> Vec<File> {
-    let file = |(index, planned): (usize, Planned)| File {
+pub fn planned_files(job: &Job, gid: GroupId, planned_files: Vec<FilePlan>) -> Vec<DumpFile> {
+    let file = |(index, planned): (usize, FilePlan)| DumpFile {
         index: u32::try_from(gid.get() * 1000).expect("small") + u32::try_from(index).expect("small"),
         gid: gid.get(),
         shard: planned.shard,
-        piece: planned.piece,
+        file_number: planned.file_number,
         begin: planned.begin,
         end: planned.end,
         planned_bytes: planned.bytes,
-        key: format!("m{}/g{gid}/s{}-{}.kvd", record.id, planned.shard, planned.piece),
-        ..File::default()
+        key: format!("m{}/g{gid}/s{}-{}.kvd", job.id, planned.shard, planned.file_number),
+        ..DumpFile::default()
     };
-    planned.into_iter().enumerate().map(file).collect()
+    planned_files.into_iter().enumerate().map(file).collect()
 }
 
 /// Dumps every group at one node. The files' bytes, by key in the store, and what dumping answered.
-pub async fn dump_at(cluster: &Cluster, node: usize, record: &Record) -> Dump {
+pub async fn dump_on_node(cluster: &TestCluster, node: usize, job: &Job) -> Dump {
     let (staging, stop) = (cluster.staging(node), CancellationToken::new());
     let dumper = cluster.dumper(node);
     let mut all = BTreeMap::new();
     for gid in &cluster.groups {
-        let plan = dumper.plan(record, *gid, &stop).await.expect("plans");
-        for file in planned(record, *gid, plan) {
-            let dumped = dumper.dump(record, &file, &stop).await.expect("dumps");
-            let path = staging.path(record.id, file.index);
+        let plan = dumper.plan_files(job, *gid, &stop).await.expect("plans");
+        for file in planned_files(job, *gid, plan) {
+            let dumped = dumper.dump_file(job, &file, &stop).await.expect("dumps");
+            let path = staging.path(job.id, file.index);
             let mode = fs::metadata(&path).expect("there").permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "for this user alone");
             let bytes = fs::read(path).expect("reads");
             all.insert(
                 file.key.clone(),
-                (bytes, File { dumped: Some(dumped), etag: "\"x\"".to_owned(), ..file }),
+                (bytes, DumpFile { meta: Some(dumped), etag: "\"x\"".to_owned(), ..file }),
             );
         }
     }
@@ -56,7 +56,7 @@ pub async fn dump_at(cluster: &Cluster, node: usize, record: &Record) -> Dump {
 pub fn keys_in(files: &Dump) -> BTreeMap<String, Vec<u8>> {
     let mut keys = BTreeMap::new();
     for (name, (bytes, file)) in files {
-        assert_eq!(bytes.len() as u64, file.dumped.as_ref().map_or(0, |dumped: &Dumped| dumped.length));
+        assert_eq!(bytes.len() as u64, file.meta.as_ref().map_or(0, |dumped: &FileMeta| dumped.length));
         let mut reader = DumpReader::new(&bytes[..], name.clone()).expect("a dump file");
         while let Some(block) = reader.next_block().expect("a whole block") {
             for row in block.rows.into_iter().filter(|row| row.kind == RowKind::Data) {

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use flotilla_cloud_migration::options::Options;
-use flotilla_cloud_migration::{Record, limits};
+use flotilla_cloud_migration::options::JobOptions;
+use flotilla_cloud_migration::{Job, limits};
 use flotilla_proto::kv_v1::{Append, Batch, Code, CompareAndSet, Delete, Op, op};
 use flotilla_types::{ConfigNum, GroupId};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::cluster::{Cluster, copy, put, until};
-use super::dump::{dump_at, keys_in};
+use super::cluster::{TestCluster, put, to_bytes, wait_until};
+use super::dump::{dump_on_node, keys_in};
 use crate::cloud_migration::dumper::DumpError;
 use crate::cloud_migration::freeze::{self, FreezeSpec};
 
@@ -21,37 +21,37 @@ const SPEC: FreezeSpec = FreezeSpec { freeze: 3, migration: 9, lease_ms: 30_000 
 
 /// Every kind of write.
 fn writes(key: &str) -> Vec<op::Kind> {
-    let key = copy(key);
+    let key = to_bytes(key);
     let single = op::Kind::Delete(Delete { key: key.clone() });
     vec![
         put("k", "v", 0),
-        op::Kind::Append(Append { key: key.clone(), suffix: copy("v") }),
+        op::Kind::Append(Append { key: key.clone(), suffix: to_bytes("v") }),
         op::Kind::Delete(Delete { key: key.clone() }),
-        op::Kind::CompareAndSet(CompareAndSet { key, expected: None, new: Some(copy("v")), ttl_ms: 0 }),
+        op::Kind::CompareAndSet(CompareAndSet { key, expected: None, new: Some(to_bytes("v")), ttl_ms: 0 }),
         op::Kind::Batch(Batch { ops: vec![Op { kind: Some(single) }] }),
     ]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_group_refuses_every_write_on_every_node_and_nothing_else() {
-    let cluster = Cluster::start(1, 4).await;
+async fn frozen_group_refuses_all_writes_and_serves_reads() {
+    let cluster = TestCluster::start(1, 4).await;
     assert_eq!(cluster.put("k", "before").await.code(), Code::Ok);
     let (acks, _) = cluster.freeze_all(SPEC).await;
     for (node, write) in (0..3).flat_map(|node| writes("k").into_iter().map(move |write| (node, write))) {
-        let reply = cluster.at(node, "k", write.clone()).await;
-        let leads = cluster.replica(node, GroupId(1)).is_leader();
-        let expected = if leads { Code::ReadOnly } else { Code::WrongLeader };
+        let reply = cluster.execute_on(node, "k", write.clone()).await;
+        let is_leader = cluster.replica(node, GroupId(1)).is_leader();
+        let expected = if is_leader { Code::ReadOnly } else { Code::WrongLeader };
         assert_eq!(reply.code(), expected, "node {node}: {write:?}");
-        assert!(!leads || (reply.migration == 9 && reply.message.contains("migration 9")), "{reply:?}");
+        assert!(!is_leader || (reply.migration == 9 && reply.message.contains("migration 9")), "{reply:?}");
     }
-    assert_eq!(cluster.get("k").await, Some(copy("before")));
+    assert_eq!(cluster.get("k").await, Some(to_bytes("before")));
     let prove = || freeze::prove(cluster.peers(1), GroupId(1), ConfigNum(1), SPEC.freeze, acks[0]);
     assert_eq!(prove().await, Ok(true));
 
-    let began = Instant::now();
+    let started = Instant::now();
     cluster.thaw_all(SPEC.freeze).await;
     assert_eq!(cluster.put("k", "after").await.code(), Code::Ok);
-    assert!(began.elapsed() < Duration::from_secs(1), "thawed in {:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(1), "thawed in {:?}", started.elapsed());
     assert_eq!(prove().await, Ok(false));
     let late = freeze::freeze(cluster.peers(0), GroupId(1), ConfigNum(1), SPEC).await;
     assert!(late.expect_err("thawed for good").0.contains("OutDated"));
@@ -59,26 +59,26 @@ async fn a_frozen_group_refuses_every_write_on_every_node_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_whose_owner_is_gone_thaws_itself_and_one_that_is_renewed_does_not() {
-    let cluster = Cluster::start(2, 4).await;
+async fn freeze_expires_unless_renewed() {
+    let cluster = TestCluster::start(2, 4).await;
     let spec = FreezeSpec { lease_ms: 5000, ..SPEC };
     cluster.freeze_all(spec).await;
     let frozen = |gid: u64| (0..3).any(|node| cluster.replica(node, GroupId(gid)).machine().is_frozen());
-    let began = Instant::now();
-    while frozen(1) || began.elapsed() < 2 * Duration::from_millis(spec.lease_ms) {
-        assert!(began.elapsed() < Duration::from_secs(30), "nobody renews the first group's freeze");
+    let started = Instant::now();
+    while frozen(1) || started.elapsed() < 2 * Duration::from_millis(spec.lease_ms) {
+        assert!(started.elapsed() < Duration::from_secs(30), "nobody renews the first group's freeze");
         freeze::renew(cluster.peers(2), GroupId(2), ConfigNum(1), spec.freeze).await.expect("renews");
         sleep(Duration::from_millis(100)).await;
     }
     assert!(frozen(2), "the second one's was renewed");
-    until("the second group thaws itself", || async { !frozen(2) }).await;
+    wait_until("the second group thaws itself", || async { !frozen(2) }).await;
     let late = freeze::renew(cluster.peers(0), GroupId(2), ConfigNum(1), spec.freeze).await;
     assert!(late.expect_err("it is over").0.contains("OutDated"));
     cluster.stop().await;
 }
 
 /// Puts keys one after the other until it is refused; what was acknowledged, in order.
-async fn write_until_refused(cluster: &Cluster, writer: usize, written: &AtomicUsize) -> Vec<String> {
+async fn write_until_refused(cluster: &TestCluster, writer: usize, written: &AtomicUsize) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for number in 0.. {
         let key = format!("w{writer}-{number}");
@@ -93,10 +93,10 @@ async fn write_until_refused(cluster: &Cluster, writer: usize, written: &AtomicU
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dump_holds_what_was_acknowledged_before_the_freeze_alike_from_every_replica() {
-    let cluster = Arc::new(Cluster::start(4, 32).await);
-    cluster.op("dead", put("dead", "x", 30)).await;
-    cluster.op("mortal", put("mortal", "x", 3_600_000)).await;
+async fn dump_has_all_acknowledged_writes_and_is_identical_on_replicas() {
+    let cluster = Arc::new(TestCluster::start(4, 32).await);
+    cluster.execute("dead", put("dead", "x", 30)).await;
+    cluster.execute("mortal", put("mortal", "x", 3_600_000)).await;
     cluster.put("rewritten", &"1".repeat(5000)).await;
     sleep(Duration::from_millis(50)).await;
 
@@ -106,7 +106,7 @@ async fn a_dump_holds_what_was_acknowledged_before_the_freeze_alike_from_every_r
         tokio::spawn(async move { write_until_refused(&cluster, writer, &written).await })
     });
     let writers: Vec<_> = writers.collect();
-    until("the writers write", || async { written.load(Ordering::Relaxed) >= 50 }).await;
+    wait_until("the writers write", || async { written.load(Ordering::Relaxed) >= 50 }).await;
     let (acks, barrier) = cluster.freeze_all(SPEC).await;
     let acknowledged: Vec<String> =
         join_all(writers).await.into_iter().flat_map(|writer| writer.expect("no panic")).collect();
@@ -117,11 +117,11 @@ async fn a_dump_holds_what_was_acknowledged_before_the_freeze_alike_from_every_r
     );
     assert!(acknowledged.len() >= 50, "the writers wrote");
 
-    let mut record = cluster.record(SPEC, &acks);
-    record.options = Some(Options { file_bytes: 2000, ..Options::default() });
-    let first = dump_at(&cluster, 0, &record).await;
+    let mut job = cluster.frozen_job(SPEC, &acks);
+    job.options = Some(JobOptions { file_bytes: 2000, ..JobOptions::default() });
+    let first = dump_on_node(&cluster, 0, &job).await;
     for node in 1..3 {
-        let other = dump_at(&cluster, node, &record).await;
+        let other = dump_on_node(&cluster, node, &job).await;
         assert_eq!(first.keys().collect::<Vec<_>>(), other.keys().collect::<Vec<_>>(), "the same plan");
         for (key, file) in &first {
             assert!(*file == other[key], "{key} is the same from node {node}");
@@ -129,12 +129,12 @@ async fn a_dump_holds_what_was_acknowledged_before_the_freeze_alike_from_every_r
     }
     assert!(first.len() > 32, "some shard was cut: {} files", first.len());
     // However small files are to be, the record has room for all: of so many shards for two each.
-    let options = Some(Options { file_bytes: 1, ..Options::default() });
-    let crowded = Record { shards: limits::FILES_MAX / 2, options, ..record.clone() };
+    let options = Some(JobOptions { file_bytes: 1, ..JobOptions::default() });
+    let many_shards = Job { shards: limits::FILES_MAX / 2, options, ..job.clone() };
     let dumper = cluster.dumper(0);
     for gid in &cluster.groups {
-        let plan = dumper.plan(&crowded, *gid, &CancellationToken::new()).await.expect("plans");
-        assert!(plan.iter().all(|file| file.piece < 2), "group {gid} is cut into {} files", plan.len());
+        let plan = dumper.plan_files(&many_shards, *gid, &CancellationToken::new()).await.expect("plans");
+        assert!(plan.iter().all(|file| file.file_number < 2), "group {gid} is cut into {} files", plan.len());
     }
 
     let keys = keys_in(&first);
@@ -146,24 +146,24 @@ async fn a_dump_holds_what_was_acknowledged_before_the_freeze_alike_from_every_r
         assert_eq!(cluster.put(key, "later").await.code(), Code::Ok);
     }
     // The pin is of before the thaw: a file that is made again is still the same.
-    let again = dump_at(&cluster, 1, &record).await;
-    assert!(again == first, "made again after the thaw");
+    let redumped = dump_on_node(&cluster, 1, &job).await;
+    assert!(redumped == first, "made again after the thaw");
 
     for staging in (0..3).map(|node| cluster.staging(node)) {
-        assert_eq!(staging.local().expect("lists"), vec![9]);
+        assert_eq!(staging.job_ids().expect("lists"), vec![9]);
         staging.discard(9).expect("discards");
-        assert_eq!(staging.local().expect("lists"), Vec::<u64>::new());
+        assert_eq!(staging.job_ids().expect("lists"), Vec::<u64>::new());
     }
     let dumper = cluster.dumper(0);
-    let lost = dumper.plan(&record, GroupId(1), &CancellationToken::new()).await;
+    let lost = dumper.plan_files(&job, GroupId(1), &CancellationToken::new()).await;
     // That it was thawed in time, the record knows: there this becomes a lost pin.
-    assert!(matches!(lost, Err(DumpError::Broken { .. })), "{lost:?}");
+    assert!(matches!(lost, Err(DumpError::FreezeBroken { .. })), "{lost:?}");
     Arc::into_inner(cluster).expect("nobody else").stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_opened_again_is_waited_for() {
-    let cluster = Cluster::start(1, 4).await;
+async fn dump_waits_for_reopened_replica() {
+    let cluster = TestCluster::start(1, 4).await;
     let (acks, _) = cluster.freeze_all(SPEC).await;
     let replica = cluster.replica(0, GroupId(1));
     replica.shutdown().await;
@@ -171,7 +171,8 @@ async fn a_replica_that_is_opened_again_is_waited_for() {
     drop(replica);
     // Its node looks after it now and then.
     let dumper = cluster.dumper(0);
-    let plan = dumper.plan(&cluster.record(SPEC, &acks), GroupId(1), &CancellationToken::new()).await;
+    let plan =
+        dumper.plan_files(&cluster.frozen_job(SPEC, &acks), GroupId(1), &CancellationToken::new()).await;
     assert!(plan.is_ok(), "{plan:?}");
     cluster.stop().await;
 }

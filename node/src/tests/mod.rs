@@ -1,8 +1,8 @@
 //! Tests that run three nodes in this process. They are inside the crate because they drive private modules.
 
+mod address_change;
 mod batch;
 mod cluster;
 mod dump;
 mod freeze;
-mod moved;
 mod restore;

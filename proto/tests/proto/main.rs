@@ -14,7 +14,7 @@ fn pool() -> DescriptorPool {
 }
 
 /// Decodes `message` by the `.proto` alone. Gives what differs, or nothing.
-fn differs(name: &str, message: &impl Message) -> Option<String> {
+fn find_mismatch(name: &str, message: &impl Message) -> Option<String> {
     let descriptor = pool().get_message_by_name(name).unwrap_or_else(|| panic!("{name} is in no .proto"));
     let bytes = message.encode_to_vec();
     let dynamic = match DynamicMessage::decode(descriptor.clone(), bytes.as_slice()) {
@@ -40,8 +40,8 @@ fn differs(name: &str, message: &impl Message) -> Option<String> {
     (dynamic.encode_to_vec() != bytes).then(|| format!("{name}: another encoding"))
 }
 
-fn same(name: &str, message: &impl Message) {
-    assert_eq!(differs(name, message), None);
+fn assert_matches_proto(name: &str, message: &impl Message) {
+    assert_eq!(find_mismatch(name, message), None);
 }
 
 fn bytes(text: &'static str) -> Bytes {
@@ -49,17 +49,17 @@ fn bytes(text: &'static str) -> Bytes {
 }
 
 #[test]
-fn operations_are_as_the_contract_says() {
+fn operations_match_proto() {
     use kv::op::{Expected, Kind};
     let get = kv::Get { key: bytes("k") };
     let put = kv::Put { key: bytes("k"), value: bytes("v"), ttl_ms: 1 };
     let append = kv::Append { key: bytes("k"), suffix: bytes("v") };
     let delete = kv::Delete { key: bytes("k") };
     let cas = |expected| kv::CompareAndSet { key: bytes("k"), expected, new: Some(bytes("n")), ttl_ms: 1 };
-    same("flotilla.kv.v1.Get", &get);
-    same("flotilla.kv.v1.Put", &put);
-    same("flotilla.kv.v1.Append", &append);
-    same("flotilla.kv.v1.Delete", &delete);
+    assert_matches_proto("flotilla.kv.v1.Get", &get);
+    assert_matches_proto("flotilla.kv.v1.Put", &put);
+    assert_matches_proto("flotilla.kv.v1.Append", &append);
+    assert_matches_proto("flotilla.kv.v1.Delete", &delete);
     let kinds = [
         Kind::Get(get),
         Kind::Put(put),
@@ -70,17 +70,20 @@ fn operations_are_as_the_contract_says() {
         Kind::CompareAndSet(cas(None)),
     ];
     let ops: Vec<kv::Op> = kinds.into_iter().map(|kind| kv::Op { kind: Some(kind) }).collect();
-    ops.iter().for_each(|op| same("flotilla.kv.v1.Op", op));
+    ops.iter().for_each(|op| assert_matches_proto("flotilla.kv.v1.Op", op));
     let batch = kv::Batch { ops };
-    same("flotilla.kv.v1.Batch", &batch);
-    same("flotilla.kv.v1.Op", &kv::Op { kind: Some(Kind::Batch(batch)) });
-    same("flotilla.kv.v1.WriteId", &kv::WriteId { client: 1, lane: 2, seq: 3, issued_at_ms: 4 });
+    assert_matches_proto("flotilla.kv.v1.Batch", &batch);
+    assert_matches_proto("flotilla.kv.v1.Op", &kv::Op { kind: Some(Kind::Batch(batch)) });
+    assert_matches_proto(
+        "flotilla.kv.v1.WriteId",
+        &kv::WriteId { client: 1, lane: 2, seq: 3, issued_at_ms: 4 },
+    );
 }
 
 #[test]
-fn answers_are_as_the_contract_says() {
+fn replies_match_proto() {
     let hint = kv::Hint { gid: 1, node: 2, address: "a:1".to_owned() };
-    same("flotilla.kv.v1.Hint", &hint);
+    assert_matches_proto("flotilla.kv.v1.Hint", &hint);
     let reply = kv::Reply {
         code: kv::Code::WrongGroup.into(),
         value: Some(bytes("v")),
@@ -94,8 +97,11 @@ fn answers_are_as_the_contract_says() {
         time_ms: 5,
         migration: 6,
     };
-    same("flotilla.kv.v1.Reply", &reply);
-    same("flotilla.kv.v1.ScanRow", &kv::ScanRow { key: bytes("k"), value: bytes("v"), version: 1 });
+    assert_matches_proto("flotilla.kv.v1.Reply", &reply);
+    assert_matches_proto(
+        "flotilla.kv.v1.ScanRow",
+        &kv::ScanRow { key: bytes("k"), value: bytes("v"), version: 1 },
+    );
     let cursor = kv::TransferCursor {
         phase: 2,
         key: bytes("k"),
@@ -103,16 +109,16 @@ fn answers_are_as_the_contract_says() {
         rounds: 2,
         round_until: 3,
         round_bytes: 4,
-        bytes_before: 5,
+        previous_round_bytes: 5,
     };
-    same("flotilla.kv.v1.TransferCursor", &cursor);
+    assert_matches_proto("flotilla.kv.v1.TransferCursor", &cursor);
 }
 
 #[test]
-fn status_is_as_the_contract_says() {
+fn status_messages_match_proto() {
     let moving =
         kv::MoveStatus { peer: 1, config: 2, bytes_done: 3, bytes_remaining: 4, step: "rows".to_owned() };
-    same("flotilla.kv.v1.MoveStatus", &moving);
+    assert_matches_proto("flotilla.kv.v1.MoveStatus", &moving);
     let shard = kv::ShardStatus {
         shard: 1,
         phase: 2,
@@ -123,53 +129,65 @@ fn status_is_as_the_contract_says() {
         version: 7,
         moving: Some(moving),
     };
-    same("flotilla.kv.v1.ShardStatus", &shard);
+    assert_matches_proto("flotilla.kv.v1.ShardStatus", &shard);
     let freeze = kv::FreezeProof {
         freeze: 1,
         migration: 2,
         config: 3,
         thaws: 4,
         writes: 5,
-        beat: 6,
+        renewals: 6,
         at_ms: 7,
         lease_ms: 8,
     };
-    same("flotilla.kv.v1.FreezeProof", &freeze);
-    same(
+    assert_matches_proto("flotilla.kv.v1.FreezeProof", &freeze);
+    assert_matches_proto(
         "flotilla.kv.v1.GroupStatus",
-        &kv::GroupStatus { config: 1, settled: 2, shards: vec![shard], debts: 3, freezes: vec![freeze] },
+        &kv::GroupStatus {
+            config: 1,
+            settled: 2,
+            shards: vec![shard],
+            pending_source_gcs: 3,
+            freezes: vec![freeze],
+        },
     );
 }
 
 #[test]
-fn the_controllers_words_are_as_the_contract_says() {
-    same("flotilla.ctrl.v1.ShardConfig", &ctrl::ShardConfig { num: 1, shards: vec![1, 2] });
+fn controller_messages_match_proto() {
+    assert_matches_proto("flotilla.ctrl.v1.ShardConfig", &ctrl::ShardConfig { num: 1, shards: vec![1, 2] });
     let group = ctrl::NewGroup { gid: 1, nodes: vec![1, 2] };
-    same("flotilla.ctrl.v1.NewGroup", &group);
-    same("flotilla.ctrl.v1.Join", &ctrl::Join { groups: vec![group] });
-    same("flotilla.ctrl.v1.Leave", &ctrl::Leave { gids: vec![1] });
+    assert_matches_proto("flotilla.ctrl.v1.NewGroup", &group);
+    assert_matches_proto("flotilla.ctrl.v1.Join", &ctrl::Join { groups: vec![group] });
+    assert_matches_proto("flotilla.ctrl.v1.Leave", &ctrl::Leave { gids: vec![1] });
     let one = ctrl::Move { shard: 1, gid: 2 };
-    same("flotilla.ctrl.v1.Move", &one);
-    same("flotilla.ctrl.v1.CancelMove", &ctrl::CancelMove { shard: 1 });
-    same("flotilla.ctrl.v1.MoveMany", &ctrl::MoveMany { base: 1, moves: vec![one] });
+    assert_matches_proto("flotilla.ctrl.v1.Move", &one);
+    assert_matches_proto("flotilla.ctrl.v1.CancelMove", &ctrl::CancelMove { shard: 1 });
+    assert_matches_proto("flotilla.ctrl.v1.MoveMany", &ctrl::MoveMany { base: 1, moves: vec![one] });
     let (name, value) = ("n".to_owned(), "v".to_owned());
-    same("flotilla.ctrl.v1.Configure", &ctrl::Configure { name, value });
+    assert_matches_proto("flotilla.ctrl.v1.Configure", &ctrl::Configure { name, value });
     let (cluster, address, zone) = ("c".to_owned(), "a:1".to_owned(), "z".to_owned());
-    same("flotilla.ctrl.v1.Register", &ctrl::Register { cluster, node: 1, disk: 2, address, zone });
-    same(
+    assert_matches_proto(
+        "flotilla.ctrl.v1.Register",
+        &ctrl::Register { cluster, node: 1, disk: 2, address, zone },
+    );
+    assert_matches_proto(
         "flotilla.ctrl.v1.Report",
         &ctrl::Report { gid: 1, incarnation: 2, initialised: true, settled: 3, member: 4 },
     );
     let (name, holder) = ("n".to_owned(), "h".to_owned());
-    same("flotilla.ctrl.v1.Lock", &ctrl::Lock { name, holder, ttl_ms: 1, again: true });
-    same("flotilla.ctrl.v1.Unlock", &ctrl::Unlock { name: "n".to_owned(), token: 1 });
-    same(
+    assert_matches_proto(
+        "flotilla.ctrl.v1.Lock",
+        &ctrl::Lock { name, holder, ttl_ms: 1, maybe_duplicate: true },
+    );
+    assert_matches_proto("flotilla.ctrl.v1.Unlock", &ctrl::Unlock { name: "n".to_owned(), token: 1 });
+    assert_matches_proto(
         "flotilla.ctrl.v1.ChangeReplicas",
         &ctrl::ChangeReplicas { gid: 1, incarnation: 2, add: 3, remove: 4, cause: 1 },
     );
-    let placed = ctrl::Placed { gid: 1, incarnation: 2, revision: 3, members: vec![4, 5] };
-    same("flotilla.ctrl.v1.Placed", &placed);
-    same("flotilla.ctrl.v1.Drain", &ctrl::Drain { node: 1, undo: true });
+    let finish = ctrl::FinishReplicaChange { gid: 1, incarnation: 2, revision: 3, members: vec![4, 5] };
+    assert_matches_proto("flotilla.ctrl.v1.FinishReplicaChange", &finish);
+    assert_matches_proto("flotilla.ctrl.v1.Drain", &ctrl::Drain { node: 1, undo: true });
     let response = ctrl::Response {
         code: 1,
         message: "m".to_owned(),
@@ -181,29 +199,35 @@ fn the_controllers_words_are_as_the_contract_says() {
         migration: 6,
         count: 7,
     };
-    same("flotilla.ctrl.v1.Response", &response);
+    assert_matches_proto("flotilla.ctrl.v1.Response", &response);
 }
 
 #[test]
-fn the_directory_is_as_the_contract_says() {
+fn registry_matches_proto() {
     let replica = ctrl::Replica { node: 1, member: 2, disk: 3 };
-    same("flotilla.ctrl.v1.Replica", &replica);
+    assert_matches_proto("flotilla.ctrl.v1.Replica", &replica);
     let group = ctrl::GroupRecord {
         gid: 1,
         incarnation: 2,
         replicas: vec![replica],
-        founders: vec![replica],
+        initial_members: vec![replica],
         state: 1,
         initialised: true,
         settled: 3,
-        left: 4,
-        torn_down: 5,
-        change: Some(ctrl::Change { revision: 1, cause: 2, joins: 3, goes: vec![replica], first_new: 4 }),
+        leave_config: 4,
+        teardown_revision: 5,
+        change: Some(ctrl::ReplicaChange {
+            revision: 1,
+            cause: 2,
+            adding_node: 3,
+            removing: vec![replica],
+            first_new_member: 4,
+        }),
     };
-    same("flotilla.ctrl.v1.GroupRecord", &group);
+    assert_matches_proto("flotilla.ctrl.v1.GroupRecord", &group);
     let (address, zone) = ("a:1".to_owned(), "z".to_owned());
     let node = ctrl::NodeRecord { node: 1, address, zone, disk: 2, drained: true };
-    same("flotilla.ctrl.v1.NodeRecord", &node);
+    assert_matches_proto("flotilla.ctrl.v1.NodeRecord", &node);
     let cluster = "c".to_owned();
     let settings = ctrl::ClusterSettings {
         move_bytes_per_second: Some(1),
@@ -217,38 +241,38 @@ fn the_directory_is_as_the_contract_says() {
         snapshot_bytes_per_second: Some(8),
         balance_replicas_after_ms: Some(9),
     };
-    same("flotilla.ctrl.v1.ClusterSettings", &settings);
-    let directory = ctrl::Directory {
+    assert_matches_proto("flotilla.ctrl.v1.ClusterSettings", &settings);
+    let registry = ctrl::Registry {
         revision: 1,
         cluster,
         shards: 2,
         groups: vec![group],
         nodes: vec![node],
-        member_next: 3,
+        next_member: 3,
         settings: Some(settings),
     };
-    same("flotilla.ctrl.v1.Directory", &directory);
+    assert_matches_proto("flotilla.ctrl.v1.Registry", &registry);
 }
 
-fn record() -> migration::Record {
+fn job() -> migration::Job {
     let text = || "t".to_owned();
-    let group = migration::Group {
+    let group = migration::JobGroup {
         gid: 1,
         incarnation: 2,
-        ack: Some(migration::Ack { index: 1, term: 2, counters: 3 }),
-        proven: true,
+        ack: Some(migration::FreezeAck { index: 1, term: 2, write_counter_sum: 3 }),
+        freeze_verified: true,
         node: 3,
         assignment: 4,
-        planned: 5,
-        planned_all: true,
-        dumped: 6,
-        done: 7,
+        files_planned: 5,
+        plan_complete: true,
+        files_dumped: 6,
+        files_done: 7,
         nodes: vec![8],
-        lost: vec![9],
-        unreached: true,
+        lost_nodes: vec![9],
+        thaw_unconfirmed: true,
         pinned: true,
     };
-    migration::Record {
+    migration::Job {
         id: 1,
         external_id: text(),
         attempt: 2,
@@ -256,10 +280,10 @@ fn record() -> migration::Record {
         state: 4,
         progress: 5,
         detail: text(),
-        target: Some(migration::Target { url: text(), credentials_file: text() }),
+        target: Some(migration::JobTarget { url: text(), credentials_file: text() }),
         options: Some(options()),
-        owner: Some(migration::Owner { node: 1, epoch: 2, leased: true, renewals: 3 }),
-        freeze: Some(migration::Freeze {
+        owner: Some(migration::JobOwner { node: 1, epoch: 2, leased: true, renewals: 3 }),
+        freeze: Some(migration::JobFreeze {
             id: 1,
             config: 2,
             started_ms: 3,
@@ -269,23 +293,23 @@ fn record() -> migration::Record {
         }),
         groups: vec![group],
         totals: Some(totals()),
-        compensations: vec![migration::Compensation { undo: 2, of: 1 }],
-        error: Some(migration::Failure { code: text(), phase: 1, message: text(), retryable: true }),
+        compensations: vec![migration::Compensation { undo: 2, id: 1 }],
+        error: Some(migration::JobFailure { code: text(), phase: 1, message: text(), retryable: true }),
         created_ms: 1,
         updated_ms: 2,
-        timeline: vec![migration::Event { at_ms: 1, what: text() }],
+        timeline: vec![migration::JobEvent { at_ms: 1, description: text() }],
         revision: 4,
-        pauses: true,
+        pauses_moves: true,
         plan_digest: 5,
         cluster: text(),
         shards: 6,
-        kept: true,
-        dump_of: 7,
+        files_kept: true,
+        reuses_dump_of: 7,
     }
 }
 
-fn totals() -> migration::Totals {
-    migration::Totals {
+fn totals() -> migration::JobTotals {
+    migration::JobTotals {
         files: 1,
         files_dumped: 2,
         files_done: 3,
@@ -297,8 +321,8 @@ fn totals() -> migration::Totals {
     }
 }
 
-fn options() -> migration::Options {
-    migration::Options {
+fn options() -> migration::JobOptions {
+    migration::JobOptions {
         freeze_until: 3,
         drain_timeout_ms: 1,
         freeze_timeout_ms: 2,
@@ -316,20 +340,20 @@ fn options() -> migration::Options {
 }
 
 #[test]
-fn migrations_are_as_the_contract_says() {
-    let record = record();
-    same("flotilla.migration.v1.Options", &options());
-    same("flotilla.migration.v1.Totals", &totals());
-    same("flotilla.migration.v1.Group", &record.groups[0]);
-    same("flotilla.migration.v1.Ack", &record.groups[0].ack.expect("filled in"));
-    same("flotilla.migration.v1.Owner", &record.owner.expect("filled in"));
-    same("flotilla.migration.v1.Freeze", &record.freeze.expect("filled in"));
-    same("flotilla.migration.v1.Target", record.target.as_ref().expect("filled in"));
-    same("flotilla.migration.v1.Compensation", &record.compensations[0]);
-    same("flotilla.migration.v1.Failure", record.error.as_ref().expect("filled in"));
-    same("flotilla.migration.v1.Event", &record.timeline[0]);
-    same("flotilla.migration.v1.Record", &record);
-    let dumped = migration::Dumped {
+fn migration_messages_match_proto() {
+    let job = job();
+    assert_matches_proto("flotilla.migration.v1.JobOptions", &options());
+    assert_matches_proto("flotilla.migration.v1.JobTotals", &totals());
+    assert_matches_proto("flotilla.migration.v1.JobGroup", &job.groups[0]);
+    assert_matches_proto("flotilla.migration.v1.FreezeAck", &job.groups[0].ack.expect("filled in"));
+    assert_matches_proto("flotilla.migration.v1.JobOwner", &job.owner.expect("filled in"));
+    assert_matches_proto("flotilla.migration.v1.JobFreeze", &job.freeze.expect("filled in"));
+    assert_matches_proto("flotilla.migration.v1.JobTarget", job.target.as_ref().expect("filled in"));
+    assert_matches_proto("flotilla.migration.v1.Compensation", &job.compensations[0]);
+    assert_matches_proto("flotilla.migration.v1.JobFailure", job.error.as_ref().expect("filled in"));
+    assert_matches_proto("flotilla.migration.v1.JobEvent", &job.timeline[0]);
+    assert_matches_proto("flotilla.migration.v1.Job", &job);
+    let dumped = migration::FileMeta {
         length: 1,
         rows: 2,
         raw_bytes: 3,
@@ -337,30 +361,33 @@ fn migrations_are_as_the_contract_says() {
         blake3: bytes("b"),
         row_checksum: bytes("r"),
     };
-    same("flotilla.migration.v1.Dumped", &dumped);
-    let upload = migration::Upload { id: "u".to_owned(), part_bytes: 1, parts: 2, parts_done: 3 };
-    same("flotilla.migration.v1.Upload", &upload);
-    let file = migration::File {
+    assert_matches_proto("flotilla.migration.v1.FileMeta", &dumped);
+    let upload = migration::MultipartUpload { id: "u".to_owned(), part_bytes: 1, parts: 2, parts_done: 3 };
+    assert_matches_proto("flotilla.migration.v1.MultipartUpload", &upload);
+    let file = migration::DumpFile {
         index: 1,
         gid: 2,
         shard: 3,
-        piece: 4,
+        file_number: 4,
         begin: bytes("a"),
         end: bytes("b"),
         planned_bytes: 5,
         stage: 2,
         key: "k".to_owned(),
-        dumped: Some(dumped),
+        meta: Some(dumped),
         upload: Some(upload),
         etag: "e".to_owned(),
-        made_under: 6,
+        dump_assignment: 6,
     };
-    same("flotilla.migration.v1.File", &file);
-    same("flotilla.migration.v1.Part", &migration::Part { number: 1, etag: "e".to_owned() });
+    assert_matches_proto("flotilla.migration.v1.DumpFile", &file);
+    assert_matches_proto(
+        "flotilla.migration.v1.UploadedPart",
+        &migration::UploadedPart { number: 1, etag: "e".to_owned() },
+    );
 }
 
 // `NO_KEY` of the .proto is `NoKey` in Rust.
-fn named_alike<T: TryFrom<i32> + std::fmt::Debug>(name: &str) {
+fn assert_enum_matches_proto<T: TryFrom<i32> + std::fmt::Debug>(name: &str) {
     let descriptor = pool().get_enum_by_name(name).expect("in the .proto");
     for value in descriptor.values() {
         let rust = T::try_from(value.number()).map(|rust| format!("{rust:?}").to_lowercase()).ok();
@@ -371,32 +398,36 @@ fn named_alike<T: TryFrom<i32> + std::fmt::Debug>(name: &str) {
 }
 
 #[test]
-fn enumerations_are_as_the_contract_says() {
-    named_alike::<kv::Code>("flotilla.kv.v1.Code");
-    named_alike::<kv::ShardPhase>("flotilla.kv.v1.ShardPhase");
-    named_alike::<kv::TransferPhase>("flotilla.kv.v1.TransferPhase");
-    named_alike::<ctrl::Code>("flotilla.ctrl.v1.Code");
-    named_alike::<ctrl::GroupState>("flotilla.ctrl.v1.GroupState");
-    named_alike::<migration::State>("flotilla.migration.v1.State");
-    named_alike::<migration::FreezeUntil>("flotilla.migration.v1.Options.FreezeUntil");
-    named_alike::<migration::Undo>("flotilla.migration.v1.Compensation.Undo");
-    named_alike::<migration::Stage>("flotilla.migration.v1.File.Stage");
+fn enums_match_proto() {
+    assert_enum_matches_proto::<kv::Code>("flotilla.kv.v1.Code");
+    assert_enum_matches_proto::<kv::ShardPhase>("flotilla.kv.v1.ShardPhase");
+    assert_enum_matches_proto::<kv::TransferPhase>("flotilla.kv.v1.TransferPhase");
+    assert_enum_matches_proto::<ctrl::Code>("flotilla.ctrl.v1.Code");
+    assert_enum_matches_proto::<ctrl::GroupState>("flotilla.ctrl.v1.GroupState");
+    assert_enum_matches_proto::<migration::JobState>("flotilla.migration.v1.JobState");
+    assert_enum_matches_proto::<migration::FreezeUntil>("flotilla.migration.v1.JobOptions.FreezeUntil");
+    assert_enum_matches_proto::<migration::CompensationKind>(
+        "flotilla.migration.v1.Compensation.CompensationKind",
+    );
+    assert_enum_matches_proto::<migration::FileStage>("flotilla.migration.v1.DumpFile.FileStage");
 }
 
 #[test]
-fn a_missing_or_unknown_code_is_not_a_success() {
+fn missing_or_unknown_code_is_not_success() {
     for code in [0, 999, -1] {
         let reply = kv::Reply { code, ..kv::Reply::default() };
         assert_eq!((reply.code(), reply.is_outcome()), (kv::Code::Unspecified, false));
         assert_eq!(ctrl::Response { code, ..ctrl::Response::default() }.code(), ctrl::Code::Unspecified);
-        let change = migration::ChangeResponse { verdict: code, ..Default::default() };
-        assert_eq!(change.verdict(), migration::Verdict::Unspecified);
+        let change = migration::ChangeResponse { code, ..Default::default() };
+        assert_eq!(change.code(), migration::ChangeCode::Unspecified);
     }
 }
 
 #[test]
-fn a_drifted_message_is_noticed() {
+fn mismatched_message_is_detected() {
     // A replica read as a lock: other types at the same tags. And a message that leaves a field out.
-    assert!(differs("flotilla.ctrl.v1.Lock", &ctrl::Replica { node: 1, member: 2, disk: 3 }).is_some());
-    assert!(differs("flotilla.ctrl.v1.Replica", &ctrl::Replica { node: 1, member: 2, disk: 0 }).is_some());
+    assert!(find_mismatch("flotilla.ctrl.v1.Lock", &ctrl::Replica { node: 1, member: 2, disk: 3 }).is_some());
+    assert!(
+        find_mismatch("flotilla.ctrl.v1.Replica", &ctrl::Replica { node: 1, member: 2, disk: 0 }).is_some()
+    );
 }

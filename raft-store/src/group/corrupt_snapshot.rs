@@ -9,40 +9,40 @@ use std::sync::Arc;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
-use super::members::obstacle;
+use super::members::transfer_blocker;
 use crate::blocking::blocking;
-use crate::error::{describe, is_corrupt};
+use crate::error::{error_chain, is_corrupt};
 use crate::log::replica::ReplicaLog;
 use crate::raft_types::Raft;
 use crate::state::erased::ErasedReplica;
 use crate::transport::peer_client::PeerClients;
 
 /// Reads this replica's snapshot whenever a member has refused it. Runs until the replica stops.
-pub(crate) async fn watch(
+pub(crate) async fn run(
     raft: Raft,
     replica: Arc<dyn ErasedReplica>,
     log: Arc<ReplicaLog>,
-    links: PeerClients,
+    peers: PeerClients,
     stop: CancellationToken,
 ) {
     loop {
-        links.snapshot_progress.refused.notified().await;
+        peers.snapshot_progress.refused.notified().await;
         let Some(snapshot) = replica.latest_snapshot() else { continue };
         let Err(error) = blocking(|| replica.verify_snapshot(&snapshot, &stop)) else { continue };
         if is_corrupt(&error) {
-            let (error, next) =
-                (describe(&error), "when the group has its other replicas, drain this node and wipe it");
-            tracing::error!(replica = %links.own, error, next, "the rows of a replica are corrupt: it cannot fill another one");
-            hand_over(&raft, &log, &links).await;
+            let (error, advice) =
+                (error_chain(&error), "when the group has its other replicas, drain this node and wipe it");
+            tracing::error!(replica = %peers.local, error, advice, "the rows of a replica are corrupt: it cannot fill another one");
+            transfer_leadership(&raft, &log, &peers).await;
         }
     }
 }
 
 /// To any voter that can lead at once. If none can, the next refusal comes soon.
-async fn hand_over(raft: &Raft, log: &ReplicaLog, links: &PeerClients) {
+async fn transfer_leadership(raft: &Raft, log: &ReplicaLog, peers: &PeerClients) {
     let members = raft.metrics().borrow_watched().membership_config.clone();
-    for member in members.voter_ids().filter(|member| *member != links.own.member) {
-        if obstacle(raft, log, links, member).await.is_none() {
+    for member in members.voter_ids().filter(|member| *member != peers.local.member) {
+        if transfer_blocker(raft, log, peers, member).await.is_none() {
             // It fails only if the replica has stopped.
             let _ = raft.trigger().transfer_leader(member).await;
             return;

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_env::net::is_refused;
+use flotilla_env::net::is_connection_refused;
 use flotilla_types::MemberId;
 use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -22,59 +22,63 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::ids::Peer;
 use crate::log::replica::ReplicaLog;
 use crate::raft_types::{C, LogId, Raft};
-use crate::transport::handler::Heard;
+use crate::transport::handler::LastContact;
 use crate::transport::peer_client::PeerClients;
 
 /// How long an answer may take, and how long after each other voters stand: an election takes less.
-const STEP: Duration = Duration::from_millis(100);
+const ELECTION_STAGGER: Duration = Duration::from_millis(100);
 /// How often a leader is called that neither answers nor refuses: the old connection may be what has ended.
-const CALLS: u32 = 3;
-const CALL_PAUSE: Duration = Duration::from_millis(5);
+const CONNECT_ATTEMPTS: u32 = 3;
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// Looks after the leader whenever one of its streams has `ended`. Runs until the replica stops.
-pub(crate) async fn fill(
+/// Looks after the leader whenever one of its streams has `closed_streams`. Runs until the replica stops.
+pub(crate) async fn run(
     raft: Raft,
     log: Arc<ReplicaLog>,
-    links: PeerClients,
-    heard: Heard,
-    mut ended: watch::Receiver<u64>,
+    peers: PeerClients,
+    leader_contact: LastContact,
+    mut closed_streams: watch::Receiver<u64>,
 ) {
-    let (own, mut server) = (links.own.member, raft.server_metrics());
-    while ended.changed().await.is_ok() {
-        let (since, before) = (Instant::now(), server.borrow_watched().clone());
-        let Some(leader) = before.current_leader.filter(|leader| *leader != own) else { continue };
-        let Some(peer) = before.membership_config.get_node(&leader) else { continue };
-        if !voters(&before).contains(&own) || !is_gone(&links, leader, peer, before.vote.leader_id.term).await
+    let (local_id, mut server_metrics) = (peers.local.member, raft.server_metrics());
+    while closed_streams.changed().await.is_ok() {
+        let (started, metrics) = (Instant::now(), server_metrics.borrow_watched().clone());
+        let Some(leader) = metrics.current_leader.filter(|leader| *leader != local_id) else { continue };
+        let Some(peer) = metrics.membership_config.get_node(&leader) else { continue };
+        if !voters(&metrics).contains(&local_id)
+            || !is_leader_down(&peers, leader, peer, metrics.vote.leader_id.term).await
         {
             continue;
         }
-        let turn = turn(&log, &links, &before, leader).await;
+        let rank = election_rank(&log, &peers, &metrics, leader).await;
         // Any vote since then means that somebody else stands, or leads.
-        let vote = before.vote;
-        if timeout(STEP * turn, server.wait_until(|now| now.vote != vote)).await.is_ok() {
+        let vote = metrics.vote;
+        if timeout(ELECTION_STAGGER * rank, server_metrics.wait_until(|current| current.vote != vote))
+            .await
+            .is_ok()
+        {
             continue;
         }
         // It refuses us, and yet it speaks to us.
-        if heard.last().is_some_and(|last| last > since) {
+        if leader_contact.last().is_some_and(|last| last > started) {
             continue;
         }
-        tracing::info!(replica = %links.own, %leader, turn, "the leader's process is gone: standing for election");
-        if raft.handle_transfer_leader(TransferLeaderRequest::new(vote, own, None)).await.is_err() {
+        tracing::info!(replica = %peers.local, %leader, rank, "the leader's process is gone: standing for election");
+        if raft.handle_transfer_leader(TransferLeaderRequest::new(vote, local_id, None)).await.is_err() {
             return;
         }
     }
 }
 
-fn voters(server: &RaftServerMetrics<C>) -> Vec<MemberId> {
-    server.membership_config.voter_ids().collect()
+fn voters(server_metrics: &RaftServerMetrics<C>) -> Vec<MemberId> {
+    server_metrics.membership_config.voter_ids().collect()
 }
 
 /// Whether nobody listens at the leader's address.
-async fn is_gone(links: &PeerClients, leader: MemberId, peer: &Peer, term: u64) -> bool {
-    for _ in 0..CALLS {
-        match links.link(leader, peer, true).last_log(term, STEP).await {
-            Err(status) if is_refused(&status) => return true,
-            Err(status) if status.code() != tonic::Code::DeadlineExceeded => sleep(CALL_PAUSE).await,
+async fn is_leader_down(peers: &PeerClients, leader: MemberId, peer: &Peer, term: u64) -> bool {
+    for _ in 0..CONNECT_ATTEMPTS {
+        match peers.client_for(leader, peer, true).query_last_log_id(term, ELECTION_STAGGER).await {
+            Err(status) if is_connection_refused(&status) => return true,
+            Err(status) if status.code() != tonic::Code::DeadlineExceeded => sleep(CONNECT_RETRY_DELAY).await,
             _ => return false,
         }
     }
@@ -83,21 +87,29 @@ async fn is_gone(links: &PeerClients, leader: MemberId, peer: &Peer, term: u64) 
 
 /// How many of the other voters had better stand first: those with more entries. Among equals each group has another order, so that
 /// a node's groups do not all go to the same one.
-async fn turn(log: &ReplicaLog, links: &PeerClients, server: &RaftServerMetrics<C>, leader: MemberId) -> u32 {
-    let voters = voters(server);
-    let (own, gid, count) = (links.own.member, links.own.gid.get(), voters.len().max(1) as u64);
-    let order = |member: MemberId| (member.get().wrapping_add(gid) % count, member);
+async fn election_rank(
+    log: &ReplicaLog,
+    peers: &PeerClients,
+    server_metrics: &RaftServerMetrics<C>,
+    leader: MemberId,
+) -> u32 {
+    let voters = voters(server_metrics);
+    let (local_id, gid, count) = (peers.local.member, peers.local.gid.get(), voters.len().max(1) as u64);
+    let tie_break = |member: MemberId| (member.get().wrapping_add(gid) % count, member);
     let key = |last: Option<LogId>| last.map(|id| (id.leader_id.term, id.index));
-    let others = voters.iter().filter(|voter| ![own, leader].contains(voter));
-    let asked = others.filter_map(|voter| {
-        let link = links.link(*voter, server.membership_config.get_node(voter)?, true);
+    let others = voters.iter().filter(|voter| ![local_id, leader].contains(voter));
+    let requests = others.filter_map(|voter| {
+        let peer_client = peers.client_for(*voter, server_metrics.membership_config.get_node(voter)?, true);
         Some(async move {
-            let last = link.last_log(server.vote.leader_id.term, STEP).await.ok()?;
-            Some((key(last), order(*voter)))
+            let last = peer_client
+                .query_last_log_id(server_metrics.vote.leader_id.term, ELECTION_STAGGER)
+                .await
+                .ok()?;
+            Some((key(last), tie_break(*voter)))
         })
     });
-    let answers = join_all(asked).await;
-    let here = (key(log.bounds().last), order(own));
-    let before = answers.into_iter().flatten().filter(|other| *other > here).count();
-    u32::try_from(before).unwrap_or(u32::MAX)
+    let replies = join_all(requests).await;
+    let local_key = (key(log.bounds().last), tie_break(local_id));
+    let ahead = replies.into_iter().flatten().filter(|other| *other > local_key).count();
+    u32::try_from(ahead).unwrap_or(u32::MAX)
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// With quicker commits nobody waits: timers count whole milliseconds.
-const COMMIT_MIN: Duration = Duration::from_millis(1);
+const COMMIT_LATENCY_MIN: Duration = Duration::from_millis(1);
 /// A commit counts as at most this long, so that one stall does not make a fast group linger.
 const COMMIT_SAMPLE_MAX: Duration = Duration::from_millis(6);
 /// Fewer commands at a time never wait.
@@ -24,10 +24,10 @@ const PEAK_MIN: usize = 8;
 /// For so long the most commands at a time are remembered.
 const PEAK_AGE_MAX: Duration = Duration::from_secs(1);
 /// So many commands, or bytes, cost more than their entry.
-const ENOUGH_COMMANDS: usize = 32;
-const ENOUGH_BYTES: usize = 32 * 1024;
+const FULL_ENTRY_COMMANDS: usize = 32;
+const FULL_ENTRY_BYTES: usize = 32 * 1024;
 /// The usual time of a commit is an average of about so many.
-const COMMITS_AVERAGED: u32 = 16;
+const LATENCY_AVERAGE_WINDOW: u32 = 16;
 
 /// What a leader remembers of its last entries.
 pub(super) struct Linger {
@@ -36,40 +36,48 @@ pub(super) struct Linger {
     /// When the last one was sent.
     sent_at: Instant,
     /// How many commands are under way.
-    commands: usize,
+    commands_in_flight: usize,
     /// The most that were lately, and when.
     peak: usize,
     peak_at: Instant,
     /// How long a commit usually takes.
-    commit: Duration,
+    commit_latency: Duration,
 }
 
 impl Linger {
     pub fn new(interval_max: Duration, now: Instant) -> Self {
-        Self { interval_max, sent_at: now, commands: 0, peak: 0, peak_at: now, commit: Duration::ZERO }
+        Self {
+            interval_max,
+            sent_at: now,
+            commands_in_flight: 0,
+            peak: 0,
+            peak_at: now,
+            commit_latency: Duration::ZERO,
+        }
     }
 
     /// Until when so many commands of so many bytes wait for more; none: they go now.
-    pub fn until(&self, commands: usize, bytes: usize, now: Instant) -> Option<Instant> {
-        let is_worth = self.peak >= PEAK_MIN && self.commit >= COMMIT_MIN;
-        let is_enough = commands >= ENOUGH_COMMANDS.min(self.peak / 2) || bytes >= ENOUGH_BYTES;
-        let until = self.sent_at + (self.commit * 3 / 2).min(self.interval_max);
-        (is_worth && !is_enough && now < until).then_some(until)
+    pub fn deadline(&self, commands: usize, bytes: usize, now: Instant) -> Option<Instant> {
+        let is_busy = self.peak >= PEAK_MIN && self.commit_latency >= COMMIT_LATENCY_MIN;
+        let is_full = commands >= FULL_ENTRY_COMMANDS.min(self.peak / 2) || bytes >= FULL_ENTRY_BYTES;
+        let deadline = self.sent_at + (self.commit_latency * 3 / 2).min(self.interval_max);
+        (is_busy && !is_full && now < deadline).then_some(deadline)
     }
 
     /// An entry of so many commands goes.
-    pub fn sent(&mut self, commands: usize, now: Instant) {
-        (self.sent_at, self.commands) = (now, self.commands + commands);
-        if self.commands >= self.peak || now - self.peak_at > PEAK_AGE_MAX {
-            (self.peak, self.peak_at) = (self.commands, now);
+    pub fn on_sent(&mut self, commands: usize, now: Instant) {
+        (self.sent_at, self.commands_in_flight) = (now, self.commands_in_flight + commands);
+        if self.commands_in_flight >= self.peak || now - self.peak_at > PEAK_AGE_MAX {
+            (self.peak, self.peak_at) = (self.commands_in_flight, now);
         }
     }
 
     /// It has its answer, good or bad, after so long.
-    pub fn answered(&mut self, commands: usize, took: Duration) {
-        self.commands -= commands;
-        let took = took.min(COMMIT_SAMPLE_MAX);
-        self.commit = (self.commit * (COMMITS_AVERAGED - 1) + took) / COMMITS_AVERAGED;
+    pub fn on_completed(&mut self, commands: usize, elapsed: Duration) {
+        self.commands_in_flight -= commands;
+        let elapsed = elapsed.min(COMMIT_SAMPLE_MAX);
+        self.commit_latency =
+            (self.commit_latency * (LATENCY_AVERAGE_WINDOW - 1) + elapsed) / LATENCY_AVERAGE_WINDOW;
     }
 }
 
@@ -80,59 +88,60 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     /// After many entries of so many commands that took so long, the last of them sent `now`.
-    fn after(commands: usize, took: Duration, now: Instant) -> Linger {
+    fn warmed_up(commands: usize, elapsed: Duration, now: Instant) -> Linger {
         let mut linger = Linger::new(3 * MS, now);
         for _ in 0..200 {
-            linger.sent(commands, now);
-            linger.answered(commands, took);
+            linger.on_sent(commands, now);
+            linger.on_completed(commands, elapsed);
         }
         linger
     }
 
     #[test]
-    fn entries_are_a_commit_and_a_half_apart_up_to_a_bound() {
+    fn interval_is_one_and_a_half_commit_latencies_up_to_max() {
         let now = Instant::now();
-        let wait = after(20, 4 * MS / 3, now).until(1, 100, now).expect("it waits") - now;
+        let wait = warmed_up(20, 4 * MS / 3, now).deadline(1, 100, now).expect("it waits") - now;
         assert!(wait.abs_diff(2 * MS) < MS / 100, "{wait:?}");
-        let slow = after(20, 100 * MS, now);
-        assert_eq!(slow.until(1, 100, now + MS), Some(now + 3 * MS), "counted from the last entry");
-        assert_eq!(slow.until(1, 100, now + 3 * MS), None);
+        let slow = warmed_up(20, 100 * MS, now);
+        assert_eq!(slow.deadline(1, 100, now + MS), Some(now + 3 * MS), "counted from the last entry");
+        assert_eq!(slow.deadline(1, 100, now + 3 * MS), None);
     }
 
     #[test]
-    fn nobody_waits_for_writers_that_will_not_come() {
+    fn few_writers_or_full_entry_do_not_linger() {
         let now = Instant::now();
-        let waits = |peak, commands, bytes| after(peak, 2 * MS, now).until(commands, bytes, now).is_some();
+        let waits =
+            |peak, commands, bytes| warmed_up(peak, 2 * MS, now).deadline(commands, bytes, now).is_some();
         assert!(waits(8, 1, 100) && !waits(7, 1, 100), "few writers");
         assert!(waits(20, 9, 100) && !waits(20, 10, 100), "half of them");
         assert!(waits(500, 31, 100) && !waits(500, 32, 100), "many commands");
-        assert!(!waits(500, 1, ENOUGH_BYTES), "a large one");
+        assert!(!waits(500, 1, FULL_ENTRY_BYTES), "a large one");
     }
 
     #[test]
     fn maximum_of_zero_turns_lingering_off() {
         let now = Instant::now();
-        let busy = after(20, 2 * MS, now);
-        assert!(busy.until(1, 100, now).is_some());
-        assert_eq!(Linger { interval_max: Duration::ZERO, ..busy }.until(1, 100, now), None);
+        let busy = warmed_up(20, 2 * MS, now);
+        assert!(busy.deadline(1, 100, now).is_some());
+        assert_eq!(Linger { interval_max: Duration::ZERO, ..busy }.deadline(1, 100, now), None);
     }
 
     #[test]
-    fn a_burst_is_forgotten() {
+    fn peak_concurrency_expires() {
         let now = Instant::now();
-        let mut linger = after(500, 2 * MS, now);
+        let mut linger = warmed_up(500, 2 * MS, now);
         for (later, waits) in [(PEAK_AGE_MAX, true), (PEAK_AGE_MAX + MS, false)] {
-            linger.sent(1, now + later);
-            assert_eq!(linger.until(1, 100, now + later).is_some(), waits, "after {later:?}");
+            linger.on_sent(1, now + later);
+            assert_eq!(linger.deadline(1, 100, now + later).is_some(), waits, "after {later:?}");
         }
     }
 
     #[test]
-    fn a_quick_group_does_not_linger_even_after_a_stall() {
+    fn fast_group_does_not_linger_after_stall() {
         let now = Instant::now();
-        let mut linger = after(20, MS / 2, now);
-        linger.sent(20, now);
-        linger.answered(20, 5000 * MS);
-        assert_eq!(linger.until(1, 100, now), None);
+        let mut linger = warmed_up(20, MS / 2, now);
+        linger.on_sent(20, now);
+        linger.on_completed(20, 5000 * MS);
+        assert_eq!(linger.deadline(1, 100, now), None);
     }
 }

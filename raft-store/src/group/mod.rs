@@ -25,13 +25,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::blocking::blocking;
-use crate::error::{Leader, ProposeError, ReadError, StoreError, describe};
+use crate::error::{LeaderInfo, ProposeError, ReadError, StoreError, error_chain};
 use crate::ids::{Peer, ReplicaId};
 use crate::log::replica::ReplicaLog;
 use crate::raft_types::Raft;
 use crate::state::view::Replica;
-use crate::store::{Claim, Store};
-use crate::transport::clock_skew::{Clocks, SkewStatus};
+use crate::store::{ReplicaClaim, Store};
+use crate::transport::clock_skew::{PeerClocks, SkewStatus};
 use crate::transport::handler::GroupHandler;
 use crate::transport::peer_client::PeerClients;
 
@@ -51,19 +51,19 @@ mod sideload;
 pub mod status;
 mod ticks;
 
-use log_compaction::{LogCompactor, Purge};
+use log_compaction::{LogCompactor, PurgeOutcome};
 use members::Members;
 use options::{GroupLimits, RaftTimings};
-use propose::Proposals;
-use read::Reads;
-use status::{Progress, Role};
+use propose::ProposalQueue;
+use read::ReadQueue;
+use status::{RaftState, Role};
 
 /// How long an election takes at most, if it goes well. Who has the votes and is not heard by then may be dead.
-const SUCCESSION: Duration = Duration::from_millis(50);
+const ELECTION_DURATION_MAX: Duration = Duration::from_millis(50);
 
 /// A handle to one replica of a group. Cheap to clone.
 pub struct Group<M: StateMachine> {
-    pub(crate) inner: Arc<Inner<M>>,
+    pub(crate) inner: Arc<GroupInner<M>>,
 }
 
 impl<M: StateMachine> Clone for Group<M> {
@@ -78,31 +78,31 @@ impl<M: StateMachine> std::fmt::Debug for Group<M> {
     }
 }
 
-pub(crate) struct Inner<M: StateMachine> {
+pub(crate) struct GroupInner<M: StateMachine> {
     pub raft: Raft,
     pub replica: Arc<Replica<M>>,
     pub log: Arc<ReplicaLog>,
     pub timings: RaftTimings,
-    links: PeerClients,
+    peers: PeerClients,
     limits: GroupLimits,
-    proposals: Proposals<M>,
-    reads: Reads<M>,
+    proposals: ProposalQueue<M>,
+    reads: ReadQueue<M>,
     handler: Arc<GroupHandler>,
     clock: Arc<dyn Clock>,
-    clocks: Arc<Clocks>,
-    progress: watch::Receiver<Progress>,
-    stopped: watch::Receiver<Option<String>>,
+    clocks: Arc<PeerClocks>,
+    progress: watch::Receiver<RaftState>,
+    stop_reason: watch::Receiver<Option<String>>,
     spawner: Spawner,
     faults: Failpoints,
     store: Arc<Store>,
-    claim: Mutex<Option<Claim>>,
+    claim: Mutex<Option<ReplicaClaim>>,
 }
 
 /// What a replica can say of itself.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReplicaStatus {
     /// What it is, how far it has got, and whom it follows.
-    pub progress: Progress,
+    pub progress: RaftState,
     /// The index of the last entry of its log.
     pub last_log: Option<u64>,
     /// The index of its last snapshot.
@@ -133,36 +133,36 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Reads what is true now: the answer holds at some moment between the call and its return.
-    pub async fn read(&self, query: M::Query) -> Result<M::Answer, ReadError> {
+    pub async fn read(&self, query: M::Query) -> Result<M::QueryResult, ReadError> {
         self.inner.reads.read(query).await
     }
 
     /// Reads what this replica has applied, which may be old.
-    pub fn read_local(&self, query: M::Query) -> Result<M::Answer, ReadError> {
-        self.read_local_at(query).map(|(_, answer)| answer)
+    pub fn read_local(&self, query: M::Query) -> Result<M::QueryResult, ReadError> {
+        self.read_local_at(query).map(|(_, result)| result)
     }
 
     /// As [`Group::read_local`], with the index of the last entry applied at that moment: equal on two replicas, the
     /// answers must be equal too.
-    pub fn read_local_at(&self, query: M::Query) -> Result<(u64, M::Answer), ReadError> {
+    pub fn read_local_at(&self, query: M::Query) -> Result<(u64, M::QueryResult), ReadError> {
         let replica = &self.inner.replica;
-        let query = match read::briefly(replica, query) {
-            Ok((applied, answer)) => return Ok((applied, answer?)),
+        let query = match read::try_point_read(replica, query) {
+            Ok((applied, result)) => return Ok((applied, result?)),
             Err(query) => query,
         };
         let is_bulk_scan = M::is_bulk_scan(&query);
-        let answer = |applied, machine: &M, rows: &dyn flotilla_types::Reader| {
-            read::query(replica, machine, rows, query).map(|answer| (applied, answer))
+        let run_query = |applied, machine: &M, reader: &dyn flotilla_types::Reader| {
+            read::run_query(replica, machine, reader, query).map(|result| (applied, result))
         };
         match is_bulk_scan {
-            true => blocking(|| replica.read_at(true, answer)),
-            false => replica.read_at(false, answer),
+            true => blocking(|| replica.read_at(true, run_query)),
+            false => replica.read_at(false, run_query),
         }
     }
 
     /// Calls `read` with what this replica has applied, the machine and its rows of one moment. The rows are held for so long. For whoever
     /// reads much of them, once: it drives nothing out of the cache.
-    pub fn view<T>(&self, read: impl FnOnce(&M, &dyn flotilla_types::Reader) -> T) -> T {
+    pub fn with_scan_view<T>(&self, read: impl FnOnce(&M, &dyn flotilla_types::Reader) -> T) -> T {
         self.inner.replica.read_no_fill_cache(read)
     }
 
@@ -184,133 +184,138 @@ impl<M: StateMachine> Group<M> {
     /// The time to stamp into a command: what this node's clock shows, in milliseconds since 1970 UTC. 0, which lets no
     /// time pass, on a replica that does not lead, and while a majority of the members does not agree. A new leader waits
     /// here for the first answers of the others, which it needs for the command as well, but not for long.
-    pub async fn stamp(&self) -> u64 {
-        let opinion = || {
+    pub async fn command_timestamp(&self) -> u64 {
+        let try_timestamp = || {
             let now_ms = self.inner.clock.now_ms();
-            match self.opinion(now_ms) {
-                SkewStatus::Right => Some(now_ms),
-                SkewStatus::Wrong => Some(0),
-                SkewStatus::Unheard => None,
+            match self.skew_status(now_ms) {
+                SkewStatus::InSync => Some(now_ms),
+                SkewStatus::Skewed => Some(0),
+                SkewStatus::Unknown => None,
             }
         };
         if !self.is_leader() {
             return 0;
         }
-        if let Some(now_ms) = opinion() {
+        if let Some(now_ms) = try_timestamp() {
             return now_ms;
         }
-        let patience = Duration::from_millis(self.inner.timings.election_ms_max);
-        tokio::time::timeout(patience, self.inner.clocks.until(opinion)).await.unwrap_or(0)
+        let timeout = Duration::from_millis(self.inner.timings.election_ms_max);
+        tokio::time::timeout(timeout, self.inner.clocks.wait_until(try_timestamp)).await.unwrap_or(0)
     }
 
-    fn opinion(&self, now_ms: u64) -> SkewStatus {
-        if self.inner.clocks.agreed(now_ms) {
-            return SkewStatus::Right;
+    fn skew_status(&self, now_ms: u64) -> SkewStatus {
+        if self.inner.clocks.was_in_sync_at(now_ms) {
+            return SkewStatus::InSync;
         }
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let voters = metrics.membership_config.membership().voter_ids();
-        let opinion = self.inner.clocks.opinion(voters, self.id().member, now_ms);
-        if self.inner.clocks.is_news(opinion) {
+        let status = self.inner.clocks.skew_status(voters, self.id().member, now_ms);
+        if self.inner.clocks.should_warn(status) {
             tracing::warn!(
                 replica = %self.id(),
                 "the clocks of most members differ from this leader's by more than 10 s: nothing expires until they \
                  agree; correct this node's clock, or the others'"
             );
         }
-        opinion
+        status
     }
 
     /// Who leads, if known: this replica while a majority answers it, or a leader that was heard not long ago.
-    /// [`Progress::leader`] stays while nothing newer is known, also on a replica that is cut off.
-    pub fn leader(&self) -> Option<Leader> {
-        let patience = Duration::from_millis(2 * self.inner.timings.election_ms_max);
-        let present = match self.is_leader() {
-            true => self.is_followed(patience),
-            false => self.inner.handler.heard.within(patience),
+    /// [`RaftState::leader`] stays while nothing newer is known, also on a replica that is cut off.
+    pub fn leader(&self) -> Option<LeaderInfo> {
+        let timeout = Duration::from_millis(2 * self.inner.timings.election_ms_max);
+        let is_live = match self.is_leader() {
+            true => self.has_recent_quorum_ack(timeout),
+            false => self.inner.handler.leader_contact.is_within(timeout),
         };
-        present.then(|| self.inner.progress.borrow().leader.clone()).flatten()
+        is_live.then(|| self.inner.progress.borrow().leader.clone()).flatten()
     }
 
     /// Who is about to lead: this replica has just given it its vote. Whoever asks there waits for the end of the election and goes on
     /// at once; here the news would come later.
-    pub fn successor(&self) -> Option<Leader> {
-        let is_new = self.inner.handler.asked.within(SUCCESSION);
-        self.inner.progress.borrow().candidate.clone().filter(|_| is_new)
+    pub fn pending_leader(&self) -> Option<LeaderInfo> {
+        let is_recent = self.inner.handler.vote_requested.is_within(ELECTION_DURATION_MAX);
+        self.inner.progress.borrow().voted_for.clone().filter(|_| is_recent)
     }
 
     /// Whether a majority has answered this leader within so long. Raft lets a leader that is cut off believe in itself.
-    fn is_followed(&self, patience: Duration) -> bool {
+    fn has_recent_quorum_ack(&self, timeout: Duration) -> bool {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
-        let alone = metrics.membership_config.membership().voter_ids().eq([self.id().member]);
-        alone || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() <= patience)
+        let is_sole_voter = metrics.membership_config.membership().voter_ids().eq([self.id().member]);
+        is_sole_voter || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() <= timeout)
     }
 
     /// Whether this replica follows a leader that has fallen silent: some heartbeats are missing.
-    pub fn misses_its_leader(&self) -> bool {
-        let patience = Duration::from_millis(self.inner.timings.silence_ms_max());
-        let follows = self.inner.progress.borrow().role == Role::Follower;
-        follows && !self.inner.handler.heard.within(patience)
+    pub fn is_leader_silent(&self) -> bool {
+        let timeout = Duration::from_millis(self.inner.timings.leader_silence_ms_max());
+        let is_follower = self.inner.progress.borrow().role == Role::Follower;
+        is_follower && !self.inner.handler.leader_contact.is_within(timeout)
     }
 
     /// How many of the entries that its leader calls committed this replica has yet to apply; none: it is getting a snapshot.
-    pub fn behind(&self) -> Option<u64> {
-        let committed = crate::log::replica::next(&self.raft().metrics().borrow_watched().cluster_committed);
-        let behind = committed.saturating_sub(*self.inner.replica.applied_next.borrow());
-        (self.inner.handler.receiving.available_permits() > 0).then_some(behind)
+    pub fn apply_lag(&self) -> Option<u64> {
+        let committed =
+            crate::log::replica::next_index(&self.raft().metrics().borrow_watched().cluster_committed);
+        let lag = committed.saturating_sub(*self.inner.replica.applied_next.borrow());
+        (self.inner.handler.snapshot_permit.available_permits() > 0).then_some(lag)
     }
 
     /// The replica's state, present and to come.
-    pub fn watch(&self) -> watch::Receiver<Progress> {
+    pub fn watch(&self) -> watch::Receiver<RaftState> {
         self.inner.progress.clone()
     }
 
     /// What the replica can say of itself. It counts its files for that: [`Group::watch`] is cheaper.
     pub fn status(&self) -> ReplicaStatus {
         let db = self.inner.replica.view.read().db.clone();
-        let data_bytes = blocking(move || db.engine.bytes());
+        let data_bytes = blocking(move || db.engine.size_bytes());
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched().clone();
         let index = |id: &Option<crate::raft_types::LogId>| id.as_ref().map(|id| id.index);
         ReplicaStatus {
-            progress: Progress { leader: self.leader(), ..self.inner.progress.borrow().clone() },
+            progress: RaftState { leader: self.leader(), ..self.inner.progress.borrow().clone() },
             last_log: metrics.last_log_index,
             snapshot: index(&metrics.snapshot),
             purged: index(&metrics.purged),
-            members: Members::of(&metrics),
+            members: Members::from_metrics(&metrics),
             data_bytes,
         }
     }
 
     /// Builds a snapshot now and purges the log as the limits say.
     pub async fn snapshot_now(&self) -> Result<(), StoreError> {
-        let keeper = LogCompactor {
+        let compactor = LogCompactor {
             raft: self.raft().clone(),
             log: self.inner.log.clone(),
             replica: self.inner.replica.clone(),
             limits: self.inner.limits.clone(),
-            links: self.inner.links.clone(),
+            peers: self.inner.peers.clone(),
         };
         // Raft's own numbers lag behind what was answered; the replica's do not.
-        let news = keeper.has_news(self.inner.replica.applied_next.borrow().checked_sub(1));
-        let purge = if news { keeper.snapshot_and_purge().await } else { keeper.purge().await };
+        let has_new_entries =
+            compactor.has_applied_since_snapshot(self.inner.replica.applied_next.borrow().checked_sub(1));
+        let purge =
+            if has_new_entries { compactor.snapshot_and_purge().await } else { compactor.purge().await };
         match purge {
-            Purge::Done | Purge::Held => Ok(()),
-            Purge::Stopped => Err(StoreError::Stopped { replica: self.id(), reason: self.reason() }),
+            PurgeOutcome::Done | PurgeOutcome::Deferred => Ok(()),
+            PurgeOutcome::Stopped => {
+                Err(StoreError::Stopped { replica: self.id(), reason: self.stop_reason() })
+            }
         }
     }
 
     /// Asks this replica to stand for election now.
     pub async fn campaign(&self) -> Result<(), StoreError> {
-        let stopped = |_| StoreError::Stopped { replica: self.id(), reason: self.reason() };
+        let stopped = |_| StoreError::Stopped { replica: self.id(), reason: self.stop_reason() };
         self.raft().trigger().elect(true).await.map_err(stopped)
     }
 
     /// Waits until the replica has stopped, and says why: shut down, or a failure of its storage, after which it
     /// neither serves nor votes.
     pub async fn stopped(&self) -> String {
-        let mut stopped = self.inner.stopped.clone();
+        let mut stopped = self.inner.stop_reason.clone();
         let reason = stopped.wait_for(Option::is_some).await.map(|reason| reason.clone());
         reason.ok().flatten().unwrap_or_else(|| "the replica is gone".to_owned())
     }
@@ -323,10 +328,10 @@ impl<M: StateMachine> Group<M> {
     /// Hands leadership over if others can take it, stops, and closes the replica's files. The data stays; reads fail
     /// from then on.
     pub async fn shutdown(&self) {
-        if self.is_leader() && self.hand_over().await == Ok(false) {
+        if self.is_leader() && self.transfer_leader_to_best().await == Ok(false) {
             tracing::info!(replica = %self.id(), "nobody took over in time");
         }
-        self.halt().await;
+        self.stop_tasks().await;
         self.flush();
         self.close();
     }
@@ -334,11 +339,11 @@ impl<M: StateMachine> Group<M> {
     /// Stops and closes without handing over or flushing: what a simulation calls a crash, after it has cut the replica
     /// off from its disk and its peers.
     pub async fn crash(&self) {
-        self.halt().await;
+        self.stop_tasks().await;
         self.close();
     }
 
-    async fn halt(&self) {
+    async fn stop_tasks(&self) {
         self.inner.handler.stop.cancel();
         if let Err(error) = self.raft().shutdown().await {
             tracing::warn!(replica = %self.id(), %error, "raft did not stop cleanly");
@@ -356,7 +361,7 @@ impl<M: StateMachine> Group<M> {
     pub fn flush(&self) {
         let db = self.inner.replica.view.read().db.clone();
         if let Err(error) = blocking(|| db.engine.flush()) {
-            tracing::warn!(replica = %self.id(), error = %describe(&error), "cannot flush");
+            tracing::warn!(replica = %self.id(), error = %error_chain(&error), "cannot flush");
         }
     }
 
@@ -366,14 +371,14 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Waits until this replica knows a leader, at most so long.
-    pub async fn wait_for_leader(&self, patience: Duration) -> Option<(flotilla_types::MemberId, Peer)> {
+    pub async fn wait_for_leader(&self, timeout: Duration) -> Option<(flotilla_types::MemberId, Peer)> {
         let mut progress = self.watch();
-        let known = tokio::time::timeout(patience, progress.wait_for(|progress| progress.leader.is_some()));
+        let known = tokio::time::timeout(timeout, progress.wait_for(|progress| progress.leader.is_some()));
         known.await.ok()?.ok()?.leader.clone()
     }
 
-    fn reason(&self) -> String {
-        self.inner.stopped.borrow().clone().unwrap_or_else(|| "it does not answer".to_owned())
+    fn stop_reason(&self) -> String {
+        self.inner.stop_reason.borrow().clone().unwrap_or_else(|| "it does not answer".to_owned())
     }
 
     pub(crate) fn raft(&self) -> &Raft {

@@ -12,7 +12,7 @@ pub struct GroupOptions<M: StateMachine> {
     /// Which replica.
     pub replica: ReplicaId,
     /// What the machine must know before its first row.
-    pub machine: M::Options,
+    pub machine_options: M::Options,
     /// How patient it is.
     pub timings: RaftTimings,
     /// How much it takes.
@@ -21,8 +21,8 @@ pub struct GroupOptions<M: StateMachine> {
 
 impl<M: StateMachine> GroupOptions<M> {
     /// Default timings and limits.
-    pub fn new(replica: ReplicaId, machine: M::Options) -> Self {
-        Self { replica, machine, timings: RaftTimings::default(), limits: GroupLimits::default() }
+    pub fn new(replica: ReplicaId, machine_options: M::Options) -> Self {
+        Self { replica, machine_options, timings: RaftTimings::default(), limits: GroupLimits::default() }
     }
 }
 
@@ -48,7 +48,7 @@ pub struct RaftTimings {
     /// How long a read waits for a majority and for its index to be applied.
     pub read_ms_max: u64,
     /// How long a leader that is shut down waits for another one to take over.
-    pub handover_ms_max: u64,
+    pub leader_transfer_ms_max: u64,
     /// The longest interval for which a leader with many concurrent writers holds back a small entry, so that
     /// more writes share it. 0 turns that off.
     pub linger_ms_max: u64,
@@ -59,23 +59,23 @@ impl RaftTimings {
     pub(crate) const HEARTBEAT_MS: u64 = 100;
 
     /// The same while all members answer.
-    pub(crate) const CALM_MS: u64 = 3 * Self::HEARTBEAT_MS;
+    pub(crate) const IDLE_HEARTBEAT_MS: u64 = 3 * Self::HEARTBEAT_MS;
 
     /// Between two heartbeats while all members answer: two of three are left out, if the lease allows it. When the next one is not answered,
     /// the one after it must still come in the leader's lease: past that openraft sends none for a while.
-    pub(crate) fn calm_ms(&self) -> u64 {
-        let calm_ms = Self::CALM_MS / Self::HEARTBEAT_MS * self.heartbeat_ms;
-        let next_try_ms = calm_ms + self.answer_ms_max() + self.heartbeat_ms;
-        if next_try_ms <= self.election_ms_max { calm_ms } else { self.heartbeat_ms }
+    pub(crate) fn idle_heartbeat_ms(&self) -> u64 {
+        let idle_ms = Self::IDLE_HEARTBEAT_MS / Self::HEARTBEAT_MS * self.heartbeat_ms;
+        let next_try_ms = idle_ms + self.heartbeat_reply_ms_max() + self.heartbeat_ms;
+        if next_try_ms <= self.election_ms_max { idle_ms } else { self.heartbeat_ms }
     }
 
     /// How long a follower may hear nothing before a heartbeat is missing.
-    pub(crate) fn silence_ms_max(&self) -> u64 {
-        self.calm_ms() + 3 * self.heartbeat_ms / 2
+    pub(crate) fn leader_silence_ms_max(&self) -> u64 {
+        self.idle_heartbeat_ms() + 3 * self.heartbeat_ms / 2
     }
 
     /// How long openraft waits for the answer to a heartbeat.
-    pub(crate) fn answer_ms_max(&self) -> u64 {
+    pub(crate) fn heartbeat_reply_ms_max(&self) -> u64 {
         (5 * self.heartbeat_ms / 2).min(self.election_ms_min.saturating_sub(1))
     }
 }
@@ -91,7 +91,7 @@ impl Default for RaftTimings {
             snapshot_install_ms_max: 600_000,
             propose_ms_max: 5_000,
             read_ms_max: 3_000,
-            handover_ms_max: 1_500,
+            leader_transfer_ms_max: 1_500,
             linger_ms_max: 3,
         }
     }
@@ -107,7 +107,7 @@ pub struct GroupLimits {
     /// The longest encoded command.
     pub command_bytes_max: usize,
     /// The most entries in flight. Further commands wait and share the next entry.
-    pub entries_in_flight: usize,
+    pub entries_in_flight_max: usize,
     /// The most proposals that wait.
     pub queue_proposals_max: usize,
     /// The most bytes of proposals that wait.
@@ -115,19 +115,19 @@ pub struct GroupLimits {
     /// The most reads that wait.
     pub queue_reads_max: usize,
     /// What the newest entries of the log may take in memory.
-    pub tail_bytes_max: usize,
+    pub entry_cache_bytes_max: usize,
     /// A snapshot is built when so many entries were applied since the last one,
     pub snapshot_entries: u64,
     /// or when so many bytes were appended since. The first one comes sooner on some members, so that they take turns.
     pub snapshot_log_bytes: u64,
     /// After a snapshot at most so many entries stay in the log, for followers that lag a little,
     pub keep_entries: u64,
-    /// and at most so many bytes, and at most half of `tail_bytes_max`.
+    /// and at most so many bytes, and at most half of `entry_cache_bytes_max`.
     pub keep_bytes: usize,
     /// So many bytes of rows that one command brings travel as a table.
-    pub bulk_bytes_min: usize,
+    pub sideload_bytes_min: usize,
     /// Replicas whose database has so many bytes sweep one after the other: it keeps a processor and the disk busy for a while.
-    pub sweep_in_turns_bytes: u64,
+    pub staggered_gc_bytes_min: u64,
 }
 
 impl Default for GroupLimits {
@@ -136,18 +136,18 @@ impl Default for GroupLimits {
             entry_bytes: 1024 * 1024,
             entry_commands_max: 1024,
             command_bytes_max: MESSAGE_BYTES_MAX,
-            entries_in_flight: 2,
+            entries_in_flight_max: 2,
             queue_proposals_max: 8192,
             queue_bytes_max: 64 * 1024 * 1024,
             queue_reads_max: 65_536,
-            tail_bytes_max: 16 * 1024 * 1024,
+            entry_cache_bytes_max: 16 * 1024 * 1024,
             snapshot_entries: 100_000,
             snapshot_log_bytes: 32 * 1024 * 1024,
             keep_entries: 10_000,
             keep_bytes: 32 * 1024 * 1024,
             // A table costs each replica some syncs: not worth it for a few rows.
-            bulk_bytes_min: 512 * 1024,
-            sweep_in_turns_bytes: 128 * 1024 * 1024,
+            sideload_bytes_min: 512 * 1024,
+            staggered_gc_bytes_min: 128 * 1024 * 1024,
         }
     }
 }
@@ -159,7 +159,7 @@ pub(crate) fn raft_config(name: String, timings: &RaftTimings) -> Result<openraf
         // Heartbeats are sent by `heartbeat`, for all groups at once. From this openraft only derives how long it waits for an answer,
         // and how often a follower looks whether its leader has fallen silent: five times in this interval.
         enable_heartbeat: false,
-        heartbeat_interval: timings.answer_ms_max(),
+        heartbeat_interval: timings.heartbeat_reply_ms_max(),
         election_timeout_min: timings.election_ms_min,
         election_timeout_max: timings.election_ms_max,
         // The keeper builds snapshots, by bytes too; and purges what they made superfluous.
@@ -183,5 +183,5 @@ pub(crate) fn raft_config(name: String, timings: &RaftTimings) -> Result<openraf
         allow_log_reversion: Some(false),
         ..openraft::Config::default()
     };
-    config.validate().map_err(|error| StoreError::Settings(error.to_string()))
+    config.validate().map_err(|error| StoreError::InvalidSettings(error.to_string()))
 }

@@ -2,7 +2,7 @@
 //! ([`super::linger`]).
 //!
 //! ```text
-//!   propose -> bounded queue -> coalescer: drain -> one entry (at most `entries_in_flight` under way) -> openraft
+//!   propose -> bounded queue -> coalescer: drain -> one entry (at most `entries_in_flight_max` under way) -> openraft
 //!      ^                                                                                                  |
 //!      '----------------------------------- responses, in the entry's order <-----------------------------'
 //! ```
@@ -25,62 +25,62 @@ use tokio::time::{Instant, sleep_until};
 
 use super::linger::Linger;
 use super::options::{GroupLimits, RaftTimings};
-use super::status::{Progress, Role};
-use crate::error::{Leader, ProposeError, describe};
+use super::status::{RaftState, Role};
+use crate::error::{LeaderInfo, ProposeError, error_chain};
 use crate::log::writer::LogWriter;
 use crate::raft_types::{C, Commands, Raft};
 
 /// What an overloaded caller is told to wait.
 const RETRY_AFTER_MS: u64 = 20;
 
-type Reply<M> = Result<Vec<<M as StateMachine>::Response>, ProposeError>;
+type ProposeResult<M> = Result<Vec<<M as StateMachine>::Response>, ProposeError>;
 
 /// Commands that travel in one entry, and who waits for them.
 struct Proposal<M: StateMachine> {
     commands: Vec<Bytes>,
     /// What the only command brings; empty: nothing.
-    table: Bytes,
+    sst: Bytes,
     bytes: usize,
     /// Whether all of the commands [may wait](flotilla_types::Hints::may_linger) for others.
     may_linger: bool,
-    queued: Instant,
-    reply: oneshot::Sender<Reply<M>>,
-    _room: OwnedSemaphorePermit,
+    queued_at: Instant,
+    reply: oneshot::Sender<ProposeResult<M>>,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// The way into a group's queue.
-pub(crate) struct Proposals<M: StateMachine> {
+pub(crate) struct ProposalQueue<M: StateMachine> {
     queue: mpsc::Sender<Proposal<M>>,
-    room: Arc<Semaphore>,
-    progress: watch::Receiver<Progress>,
+    byte_permits: Arc<Semaphore>,
+    progress: watch::Receiver<RaftState>,
     limits: GroupLimits,
     writer: Arc<LogWriter>,
     faults: Failpoints,
 }
 
-impl<M: StateMachine> Proposals<M> {
+impl<M: StateMachine> ProposalQueue<M> {
     /// The queue, and the task that must run.
     pub fn new(
         raft: Raft,
-        progress: watch::Receiver<Progress>,
+        progress: watch::Receiver<RaftState>,
         limits: &GroupLimits,
         timings: &RaftTimings,
         writer: Arc<LogWriter>,
         faults: Failpoints,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let (queue, queued) = mpsc::channel(limits.queue_proposals_max.max(1));
-        let room = Arc::new(Semaphore::new(limits.queue_bytes_max.min(Semaphore::MAX_PERMITS)));
-        let patience = Duration::from_millis(timings.propose_ms_max);
+        let (queue, receiver) = mpsc::channel(limits.queue_proposals_max.max(1));
+        let byte_permits = Arc::new(Semaphore::new(limits.queue_bytes_max.min(Semaphore::MAX_PERMITS)));
+        let timeout = Duration::from_millis(timings.propose_ms_max);
         let limits = limits.clone();
         let proposals =
-            Self { queue, room, progress, limits: limits.clone(), writer, faults: faults.clone() };
-        let coalescer = Coalescer { raft, queued, waiting: VecDeque::new(), limits, patience, faults };
+            Self { queue, byte_permits, progress, limits: limits.clone(), writer, faults: faults.clone() };
+        let batcher = ProposalBatcher { raft, receiver, pending: VecDeque::new(), limits, timeout, faults };
         let linger = Linger::new(Duration::from_millis(timings.linger_ms_max), Instant::now());
-        (proposals, coalescer.run(linger))
+        (proposals, batcher.run(linger))
     }
 
     /// Proposes commands that are to be applied one after the other, all in one entry.
-    pub async fn propose(&self, commands: Vec<M::Command>) -> Reply<M> {
+    pub async fn propose(&self, commands: Vec<M::Command>) -> ProposeResult<M> {
         if commands.iter().any(M::is_sideloaded) {
             return Err(ProposeError::Invalid("a command without the rows that it brings".to_owned()));
         }
@@ -88,44 +88,50 @@ impl<M: StateMachine> Proposals<M> {
     }
 
     /// Proposes a command with the table of the rows that it brings.
-    pub async fn propose_with(&self, command: M::Command, table: Bytes) -> Result<M::Response, ProposeError> {
-        let mut responses = self.submit(vec![command], table).await?;
+    pub async fn propose_with_sst(
+        &self,
+        command: M::Command,
+        sst: Bytes,
+    ) -> Result<M::Response, ProposeError> {
+        let mut responses = self.submit(vec![command], sst).await?;
         responses.pop().ok_or_else(|| ProposeError::Unknown("no response".to_owned()))
     }
 
-    async fn submit(&self, commands: Vec<M::Command>, table: Bytes) -> Reply<M> {
+    async fn submit(&self, commands: Vec<M::Command>, sst: Bytes) -> ProposeResult<M> {
         self.check_leader()?;
-        let flat = commands.iter().all(M::skip_decode_check);
+        let skip_decode_check = commands.iter().all(M::skip_decode_check);
         let may_linger = !commands.is_empty() && commands.iter().all(M::may_linger);
         let commands: Vec<Bytes> = commands.iter().map(Wire::to_bytes).collect();
-        let bytes = table.len() + commands.iter().map(|command| command.len() + 8).sum::<usize>();
+        let bytes = sst.len() + commands.iter().map(|command| command.len() + 8).sum::<usize>();
         let limit = self.limits.command_bytes_max.min(self.limits.queue_bytes_max);
         if bytes > limit {
             return Err(ProposeError::TooLarge { bytes, limit });
         }
-        if !flat {
-            check_readable::<M>(&commands)?;
+        if !skip_decode_check {
+            check_decodable::<M>(&commands)?;
         }
-        let full = || ProposeError::Overloaded { retry_after_ms: RETRY_AFTER_MS };
+        let overloaded = || ProposeError::Overloaded { retry_after_ms: RETRY_AFTER_MS };
         if self.writer.is_full() || self.faults.fires(failpoint::REFUSED_PROPOSAL) {
-            return Err(full());
+            return Err(overloaded());
         }
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let _room = self.room.clone().try_acquire_many_owned(permits).map_err(|_| full())?;
-        let (reply, wait) = oneshot::channel();
-        let proposal = Proposal { commands, table, bytes, may_linger, queued: Instant::now(), reply, _room };
+        let _permit = self.byte_permits.clone().try_acquire_many_owned(permits).map_err(|_| overloaded())?;
+        let (reply, reply_receiver) = oneshot::channel();
+        let proposal =
+            Proposal { commands, sst, bytes, may_linger, queued_at: Instant::now(), reply, _permit };
         match self.queue.try_send(proposal) {
             Ok(()) => {}
-            Err(mpsc::error::TrySendError::Full(_)) => return Err(full()),
+            Err(mpsc::error::TrySendError::Full(_)) => return Err(overloaded()),
             Err(mpsc::error::TrySendError::Closed(_)) => return Err(ProposeError::Stopped),
         }
-        let answer =
-            wait.await.unwrap_or_else(|_| Err(ProposeError::Unknown("the replica stopped".to_owned())));
-        match answer {
-            Ok(_) if self.faults.fires(failpoint::LOST_PROPOSAL_ANSWER) => {
+        let result = reply_receiver
+            .await
+            .unwrap_or_else(|_| Err(ProposeError::Unknown("the replica stopped".to_owned())));
+        match result {
+            Ok(_) if self.faults.fires(failpoint::LOST_PROPOSAL_RESPONSE) => {
                 Err(ProposeError::Unknown("the answer was lost".to_owned()))
             }
-            answer => answer,
+            result => result,
         }
     }
 
@@ -142,87 +148,87 @@ impl<M: StateMachine> Proposals<M> {
 
 /// A committed command that cannot be decoded would stop every replica of the group for good. An encoder may write
 /// what its decoder refuses, such as messages nested too deeply.
-fn check_readable<M: StateMachine>(commands: &[Bytes]) -> Result<(), ProposeError> {
-    let unreadable = commands.iter().find_map(|command| M::Command::decode_from(command.clone()).err());
-    match unreadable {
-        Some(error) => Err(ProposeError::Invalid(describe(&error))),
+fn check_decodable<M: StateMachine>(commands: &[Bytes]) -> Result<(), ProposeError> {
+    let decode_error = commands.iter().find_map(|command| M::Command::decode_from(command.clone()).err());
+    match decode_error {
+        Some(error) => Err(ProposeError::Invalid(error_chain(&error))),
         None => Ok(()),
     }
 }
 
-struct Coalescer<M: StateMachine> {
+struct ProposalBatcher<M: StateMachine> {
     raft: Raft,
-    queued: mpsc::Receiver<Proposal<M>>,
+    receiver: mpsc::Receiver<Proposal<M>>,
     /// Taken from the queue, for the next entry: they linger, or did not fit into the last.
-    waiting: VecDeque<Proposal<M>>,
+    pending: VecDeque<Proposal<M>>,
     limits: GroupLimits,
-    patience: Duration,
+    timeout: Duration,
     faults: Failpoints,
 }
 
-impl<M: StateMachine> Coalescer<M> {
+impl<M: StateMachine> ProposalBatcher<M> {
     async fn run(mut self, mut linger: Linger) {
-        let mut under_way = FuturesUnordered::new();
-        let in_flight = self.limits.entries_in_flight.max(1);
+        let mut in_flight = FuturesUnordered::new();
+        let in_flight_max = self.limits.entries_in_flight_max.max(1);
         loop {
-            let free = under_way.len() < in_flight;
-            let until = self.lingers_until(&linger);
+            let has_capacity = in_flight.len() < in_flight_max;
+            let deadline = self.linger_deadline(&linger);
             tokio::select! {
                 biased;
-                Some((commands, took)) = under_way.next() => linger.answered(commands, took),
-                () = std::future::ready(()), if free && until.is_none() && !self.waiting.is_empty() => {
+                Some((commands, elapsed)) = in_flight.next() => linger.on_completed(commands, elapsed),
+                () = std::future::ready(()), if has_capacity && deadline.is_none() && !self.pending.is_empty() => {
                     // What has arrived on other connections is read meanwhile, and joins the entry.
                     tokio::task::yield_now().await;
-                    let entry = self.entry();
+                    let entry = self.next_entry();
                     if !entry.is_empty() {
-                        let (commands, now) = (count(&entry), Instant::now());
-                        linger.sent(commands, now);
-                        let written = write(self.raft.clone(), entry, self.patience);
-                        under_way.push(written.map(move |()| (commands, now.elapsed())));
+                        let (commands, now) = (count_commands(&entry), Instant::now());
+                        linger.on_sent(commands, now);
+                        let written = propose_entry(self.raft.clone(), entry, self.timeout);
+                        in_flight.push(written.map(move |()| (commands, now.elapsed())));
                     }
                 }
-                proposal = self.queued.recv(), if free => match proposal {
-                    Some(proposal) => self.waiting.push_back(proposal),
+                proposal = self.receiver.recv(), if has_capacity => match proposal {
+                    Some(proposal) => self.pending.push_back(proposal),
                     // Whoever waits for an answer holds the queue open: nobody misses those that linger.
                     None => break,
                 },
-                Some(()) = OptionFuture::from(until.map(sleep_until)) => {}
+                Some(()) = OptionFuture::from(deadline.map(sleep_until)) => {}
             }
         }
-        while under_way.next().await.is_some() {}
+        while in_flight.next().await.is_some() {}
     }
 
     /// Until when those that wait do so for more; none: there are none, or they go as soon as there is room.
-    fn lingers_until(&self, linger: &Linger) -> Option<Instant> {
-        if self.waiting.is_empty() || !self.waiting.iter().all(|proposal| proposal.may_linger) {
+    fn linger_deadline(&self, linger: &Linger) -> Option<Instant> {
+        if self.pending.is_empty() || !self.pending.iter().all(|proposal| proposal.may_linger) {
             return None;
         }
-        let bytes = self.waiting.iter().map(|proposal| proposal.bytes).sum();
-        linger.until(count(&self.waiting), bytes, Instant::now())
+        let bytes = self.pending.iter().map(|proposal| proposal.bytes).sum();
+        linger.deadline(count_commands(&self.pending), bytes, Instant::now())
     }
 
     /// What is queued, up to the bounds of an entry. Proposals nobody waits for any more are dropped.
-    fn entry(&mut self) -> Vec<Proposal<M>> {
+    fn next_entry(&mut self) -> Vec<Proposal<M>> {
         let (mut entry, mut bytes, mut commands) = (Vec::new(), 0, 0);
         let tiny = self.faults.fires(failpoint::TINY_ENTRY);
         let now = Instant::now();
-        while let Some(proposal) = self.waiting.pop_front().or_else(|| self.queued.try_recv().ok()) {
-            if now.saturating_duration_since(proposal.queued) > self.patience {
+        while let Some(proposal) = self.pending.pop_front().or_else(|| self.receiver.try_recv().ok()) {
+            if now.saturating_duration_since(proposal.queued_at) > self.timeout {
                 let _ = proposal.reply.send(Err(ProposeError::Overloaded { retry_after_ms: RETRY_AFTER_MS }));
             } else if !proposal.reply.is_closed() {
                 let fits = !tiny
-                    && proposal.table.is_empty()
+                    && proposal.sst.is_empty()
                     && bytes + proposal.bytes <= self.limits.entry_bytes
                     && commands + proposal.commands.len() <= self.limits.entry_commands_max;
                 if !fits && !entry.is_empty() {
-                    self.waiting.push_front(proposal);
+                    self.pending.push_front(proposal);
                     break;
                 }
                 bytes += proposal.bytes;
                 commands += proposal.commands.len();
-                let is_alone = !proposal.table.is_empty();
+                let has_sst = !proposal.sst.is_empty();
                 entry.push(proposal);
-                if is_alone {
+                if has_sst {
                     break;
                 }
             }
@@ -232,22 +238,22 @@ impl<M: StateMachine> Coalescer<M> {
 }
 
 /// How many commands they have.
-fn count<'p, M: StateMachine>(proposals: impl IntoIterator<Item = &'p Proposal<M>>) -> usize {
+fn count_commands<'p, M: StateMachine>(proposals: impl IntoIterator<Item = &'p Proposal<M>>) -> usize {
     proposals.into_iter().map(|proposal| proposal.commands.len()).sum()
 }
 
 /// Writes one entry and answers its proposals.
-async fn write<M: StateMachine>(raft: Raft, mut entry: Vec<Proposal<M>>, patience: Duration) {
+async fn propose_entry<M: StateMachine>(raft: Raft, mut entry: Vec<Proposal<M>>, timeout: Duration) {
     let commands = entry.iter_mut().flat_map(|proposal| {
         let commands = proposal.commands.iter_mut();
         commands.map(std::mem::take)
     });
     let batch = pb::CommandBatch { commands: commands.collect() };
-    let table = entry.first_mut().map(|proposal| std::mem::take(&mut proposal.table)).unwrap_or_default();
-    let written = tokio::time::timeout(patience, submit::<M>(raft, batch, table)).await;
-    let late = || Err(ProposeError::Unknown("no commit in time".to_owned()));
-    match written.unwrap_or_else(|_| late()) {
-        Ok(responses) => answer(entry, responses),
+    let sst = entry.first_mut().map(|proposal| std::mem::take(&mut proposal.sst)).unwrap_or_default();
+    let written = tokio::time::timeout(timeout, write_to_raft::<M>(raft, batch, sst)).await;
+    let timed_out = || Err(ProposeError::Unknown("no commit in time".to_owned()));
+    match written.unwrap_or_else(|_| timed_out()) {
+        Ok(responses) => send_responses(entry, responses),
         Err(error) => {
             for proposal in entry {
                 let _ = proposal.reply.send(Err(error.clone()));
@@ -256,10 +262,10 @@ async fn write<M: StateMachine>(raft: Raft, mut entry: Vec<Proposal<M>>, patienc
     }
 }
 
-async fn submit<M: StateMachine>(raft: Raft, batch: pb::CommandBatch, table: Bytes) -> Reply<M> {
+async fn write_to_raft<M: StateMachine>(raft: Raft, batch: pb::CommandBatch, sst: Bytes) -> ProposeResult<M> {
     let count = batch.commands.len();
     let (responder, applied) = ProgressResponder::<C, _>::complete_only();
-    let commands = Commands { batch: batch.encode_to_vec().into(), table };
+    let commands = Commands { batch: batch.encode_to_vec().into(), sst };
     if raft.write(commands).responder(responder).await.is_err() {
         return Err(ProposeError::Stopped);
     }
@@ -268,23 +274,23 @@ async fn submit<M: StateMachine>(raft: Raft, batch: pb::CommandBatch, table: Byt
     let responses = match applied {
         Ok(applied) => applied.data.take::<M::Response>(),
         Err(ClientWriteError::ForwardToLeader(forward)) => {
-            return Err(ProposeError::NotLeader { leader: leader(forward) });
+            return Err(ProposeError::NotLeader { leader: leader_hint(forward) });
         }
         Err(error) => return Err(unknown(&error.to_string())),
     };
-    let whole = responses.filter(|responses| responses.len() == count);
-    whole.ok_or_else(|| unknown("the entry was applied without responses"))
+    let complete = responses.filter(|responses| responses.len() == count);
+    complete.ok_or_else(|| unknown("the entry was applied without responses"))
 }
 
-fn answer<M: StateMachine>(entry: Vec<Proposal<M>>, responses: Vec<M::Response>) {
+fn send_responses<M: StateMachine>(entry: Vec<Proposal<M>>, responses: Vec<M::Response>) {
     let mut responses = responses.into_iter();
     for proposal in entry {
-        let own = responses.by_ref().take(proposal.commands.len()).collect();
+        let own_responses = responses.by_ref().take(proposal.commands.len()).collect();
         // Whoever has gone needs no answer.
-        let _ = proposal.reply.send(Ok(own));
+        let _ = proposal.reply.send(Ok(own_responses));
     }
 }
 
-pub(crate) fn leader(forward: ForwardToLeader<C>) -> Option<Leader> {
+pub(crate) fn leader_hint(forward: ForwardToLeader<C>) -> Option<LeaderInfo> {
     forward.leader_id.zip(forward.leader_node)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flotilla_env::Spawner;
 use flotilla_types::StateMachine;
-use flotilla_types::mutants::{self, Bug};
+use flotilla_types::mutants::{self, Mutant};
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -15,46 +15,46 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::options::{GroupLimits, RaftTimings};
-use super::propose::leader;
-use super::status::{Progress, Role};
-use crate::error::{ReadError, describe};
+use super::propose::leader_hint;
+use super::status::{RaftState, Role};
+use crate::error::{ReadError, error_chain};
 use crate::raft_types::{C, Raft};
 use crate::state::view::Replica;
-use crate::transport::read_index_acks::{ReadIndexAcks, is_majority};
+use crate::transport::read_index_acks::{ReadIndexAcks, has_quorum};
 
 const RETRY_AFTER_MS: u64 = 20;
 /// The most reads that share one snapshot of the rows.
 const BATCH_MAX: usize = 256;
 
-type Reply<M> = Result<<M as StateMachine>::Answer, ReadError>;
+type ReadResult<M> = Result<<M as StateMachine>::QueryResult, ReadError>;
 
-struct Read<M: StateMachine> {
+struct PendingRead<M: StateMachine> {
     query: M::Query,
-    reply: oneshot::Sender<Reply<M>>,
+    reply: oneshot::Sender<ReadResult<M>>,
 }
 
 /// The way into a group's queue of reads.
-pub(crate) struct Reads<M: StateMachine> {
-    queue: mpsc::Sender<Read<M>>,
-    pub leadership: Arc<Leadership>,
+pub(crate) struct ReadQueue<M: StateMachine> {
+    queue: mpsc::Sender<PendingRead<M>>,
+    pub leadership: Arc<LeadershipCheck>,
 }
 
-impl<M: StateMachine> Reads<M> {
+impl<M: StateMachine> ReadQueue<M> {
     /// The queue, and the task that must run.
     pub fn new(
-        leadership: Arc<Leadership>,
+        leadership: Arc<LeadershipCheck>,
         replica: Arc<Replica<M>>,
         limits: &GroupLimits,
         timings: &RaftTimings,
         spawner: Spawner,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let (queue, queued) = mpsc::channel(limits.queue_reads_max.max(1));
-        let patience = Duration::from_millis(timings.read_ms_max);
-        let reader = Reader { leadership: leadership.clone(), replica, patience };
-        (Self { queue, leadership }, run(Arc::new(reader), queued, spawner))
+        let (queue, receiver) = mpsc::channel(limits.queue_reads_max.max(1));
+        let timeout = Duration::from_millis(timings.read_ms_max);
+        let executor = ReadExecutor { leadership: leadership.clone(), replica, timeout };
+        (Self { queue, leadership }, run(Arc::new(executor), receiver, spawner))
     }
 
-    pub async fn read(&self, query: M::Query) -> Reply<M> {
+    pub async fn read(&self, query: M::Query) -> ReadResult<M> {
         {
             let progress = self.leadership.progress.borrow();
             match progress.role {
@@ -63,9 +63,9 @@ impl<M: StateMachine> Reads<M> {
                 _ => return Err(ReadError::NotLeader { leader: progress.leader.clone() }),
             }
         }
-        let (reply, wait) = oneshot::channel();
-        match self.queue.try_send(Read { query, reply }) {
-            Ok(()) => wait.await.unwrap_or(Err(ReadError::Stopped)),
+        let (reply, reply_receiver) = oneshot::channel();
+        match self.queue.try_send(PendingRead { query, reply }) {
+            Ok(()) => reply_receiver.await.unwrap_or(Err(ReadError::Stopped)),
             Err(mpsc::error::TrySendError::Full(_)) => {
                 Err(ReadError::Overloaded { retry_after_ms: RETRY_AFTER_MS })
             }
@@ -76,20 +76,24 @@ impl<M: StateMachine> Reads<M> {
 
 /// One confirmation at a time; what arrives meanwhile waits for the next. The queries of a batch run in a task of
 /// their own, so that the next confirmation need not wait for them.
-async fn run<M: StateMachine>(reader: Arc<Reader<M>>, mut queued: mpsc::Receiver<Read<M>>, spawner: Spawner) {
-    let (mut batch, mut trust) = (Vec::new(), None);
-    while queued.recv_many(&mut batch, usize::MAX).await > 0 {
-        let confirmed = match mutants::is(Bug::LateAnswerConfirms) {
-            true => reader.trust(&mut trust).await,
-            false => reader.confirm().await,
+async fn run<M: StateMachine>(
+    executor: Arc<ReadExecutor<M>>,
+    mut receiver: mpsc::Receiver<PendingRead<M>>,
+    spawner: Spawner,
+) {
+    let (mut batch, mut lease) = (Vec::new(), None);
+    while receiver.recv_many(&mut batch, usize::MAX).await > 0 {
+        let confirmed = match mutants::is_injected(Mutant::LateAckConfirmsRead) {
+            true => executor.mutant_confirm_by_lease(&mut lease).await,
+            false => executor.confirm().await,
         };
         let reads = std::mem::take(&mut batch);
         match confirmed {
             Ok(()) => {
-                let reader = reader.clone();
+                let executor = executor.clone();
                 spawner.spawn(async move {
-                    reader.answer(reads);
-                    if mutants::is(Bug::ReadTasksStay) {
+                    executor.execute(reads);
+                    if mutants::is_injected(Mutant::ReadTasksLeak) {
                         std::future::pending::<()>().await;
                     }
                 });
@@ -104,90 +108,91 @@ async fn run<M: StateMachine>(reader: Arc<Reader<M>>, mut queued: mpsc::Receiver
 }
 
 /// Whether this replica leads: asked of the others, not of itself.
-pub(crate) struct Leadership {
+pub(crate) struct LeadershipCheck {
     raft: Raft,
     read_index_acks: Arc<ReadIndexAcks>,
-    progress: watch::Receiver<Progress>,
+    progress: watch::Receiver<RaftState>,
     /// As long as openraft itself would wait: whoever reads next waits behind this.
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl Leadership {
+impl LeadershipCheck {
     /// `read_index_acks` is where the replica's links note who answers.
     pub fn new(
         raft: Raft,
         read_index_acks: Arc<ReadIndexAcks>,
-        progress: watch::Receiver<Progress>,
+        progress: watch::Receiver<RaftState>,
         timings: &RaftTimings,
     ) -> Arc<Self> {
-        let patience = Duration::from_millis(timings.election_ms_max);
-        Arc::new(Self { raft, read_index_acks, progress, patience })
+        let timeout = Duration::from_millis(timings.election_ms_max);
+        Arc::new(Self { raft, read_index_acks, progress, timeout })
     }
 
     /// Returns when a majority has followed this leader after the call; with the index of the last entry that may have
     /// been committed before.
     pub async fn confirm(&self) -> Result<u64, ReadError> {
-        if mutants::is(Bug::LateAnswerConfirms) {
-            return self.confirm_hastily().await;
+        if mutants::is_injected(Mutant::LateAckConfirmsRead) {
+            return self.mutant_confirm_by_any_reply().await;
         }
-        let begun = self.read_index_acks.number();
+        let start_sequence = self.read_index_acks.next_sequence();
         // Sends heartbeats. That it returns proves too little: see `transport::read_index_acks`.
-        let (read, _) = self.raft.get_read_log_id(ReadPolicy::ReadIndex).await.map_err(read_error)?;
-        let followed = self.followed(read.log_id().leader_id.term, begun);
-        let followed = tokio::time::timeout(self.patience, followed).await;
-        followed.unwrap_or(Err(ReadError::NoQuorum)).map(|()| read.index())
+        let (read_log_id, _) = self.raft.get_read_log_id(ReadPolicy::ReadIndex).await.map_err(read_error)?;
+        let acked = self.wait_for_quorum_acks(read_log_id.log_id().leader_id.term, start_sequence);
+        let acked = tokio::time::timeout(self.timeout, acked).await;
+        acked.unwrap_or(Err(ReadError::NoQuorum)).map(|()| read_log_id.index())
     }
 
-    /// The same under [`Bug::LateAnswerConfirms`], for which the links count whatever comes. openraft is not asked: it sees through most
+    /// The same under [`Mutant::LateAckConfirmsRead`], for which the links count whatever comes. openraft is not asked: it sees through most
     /// late answers. What earlier leaders committed is known first, as ever: to forget that is another mistake.
-    async fn confirm_hastily(&self) -> Result<u64, ReadError> {
-        let (begun, term) = (self.read_index_acks.number(), self.progress.borrow().term);
+    async fn mutant_confirm_by_any_reply(&self) -> Result<u64, ReadError> {
+        let (start_sequence, term) = (self.read_index_acks.next_sequence(), self.progress.borrow().term);
         self.raft.trigger().heartbeat().await.map_err(|_| ReadError::Stopped)?;
-        self.followed(term, begun).await?;
+        self.wait_for_quorum_acks(term, start_sequence).await?;
         let mut committed = self.raft.watch_commit_progress();
-        let own = committed.wait_until(|id| id.as_ref().is_some_and(|id| id.leader_id.term >= term));
-        let last = own.await.map_err(|_| ReadError::Stopped)?;
+        let committed_in_term =
+            committed.wait_until(|id| id.as_ref().is_some_and(|id| id.leader_id.term >= term));
+        let last = committed_in_term.await.map_err(|_| ReadError::Stopped)?;
         Ok(last.map_or(0, |id| id.index))
     }
 
-    /// Returns when a majority has followed in `term` after `begun` was drawn.
-    async fn followed(&self, term: u64, begun: u64) -> Result<(), ReadError> {
-        let (mut answers, mut server) = (self.read_index_acks.watch(), self.raft.server_metrics());
+    /// Returns when a majority has followed in `term` after `start_sequence` was drawn.
+    async fn wait_for_quorum_acks(&self, term: u64, start_sequence: u64) -> Result<(), ReadError> {
+        let (mut acks, mut server_metrics) = (self.read_index_acks.watch(), self.raft.server_metrics());
         let mut progress = self.progress.clone();
-        let deposed = progress.wait_for(|now| now.role != Role::Leader || now.term > term);
+        let deposed = progress.wait_for(|current| current.role != Role::Leader || current.term > term);
         let mut deposed = std::pin::pin!(deposed);
         loop {
-            let voters = server.borrow_and_update().membership_config.get_joint_config().clone();
-            if is_majority(&answers.borrow_and_update(), *self.raft.node_id(), term, begun, &voters) {
+            let voters = server_metrics.borrow_and_update().membership_config.get_joint_config().clone();
+            if has_quorum(&acks.borrow_and_update(), *self.raft.node_id(), term, start_sequence, &voters) {
                 return Ok(());
             }
             tokio::select! {
                 biased;
-                Ok(()) = answers.changed() => {}
+                Ok(()) = acks.changed() => {}
                 // Who votes may change meanwhile.
-                Ok(()) = server.changed() => {}
-                now = &mut deposed => return Err(match now.as_deref() {
-                    Err(_) | Ok(Progress { role: Role::Stopped, .. }) => ReadError::Stopped,
-                    Ok(now) => ReadError::NotLeader { leader: now.leader.clone() },
+                Ok(()) = server_metrics.changed() => {}
+                current = &mut deposed => return Err(match current.as_deref() {
+                    Err(_) | Ok(RaftState { role: Role::Stopped, .. }) => ReadError::Stopped,
+                    Ok(current) => ReadError::NotLeader { leader: current.leader.clone() },
                 }),
             }
         }
     }
 }
 
-struct Reader<M: StateMachine> {
-    leadership: Arc<Leadership>,
+struct ReadExecutor<M: StateMachine> {
+    leadership: Arc<LeadershipCheck>,
     replica: Arc<Replica<M>>,
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl<M: StateMachine> Reader<M> {
+impl<M: StateMachine> ReadExecutor<M> {
     /// Returns when this replica was the leader after the call and has applied all that was committed before it.
     async fn confirm(&self) -> Result<(), ReadError> {
-        if mutants::is(Bug::StaleRead) {
+        if mutants::is_injected(Mutant::StaleRead) {
             return Ok(());
         }
-        let confirmed = tokio::time::timeout(self.patience, async {
+        let confirmed = tokio::time::timeout(self.timeout, async {
             let index = self.leadership.confirm().await?;
             let mut applied = self.replica.applied_next.subscribe();
             let reached = applied.wait_for(|next| *next > index).await;
@@ -196,71 +201,72 @@ impl<M: StateMachine> Reader<M> {
         confirmed.await.unwrap_or(Err(ReadError::NoQuorum))
     }
 
-    /// The same under [`Bug::LateAnswerConfirms`]: in a term, an answer counts for a whole lease from when it comes, however late it is.
-    async fn trust(&self, trust: &mut Option<(u64, Instant)>) -> Result<(), ReadError> {
+    /// The same under [`Mutant::LateAckConfirmsRead`]: in a term, an answer counts for a whole lease from when it comes, however late it is.
+    async fn mutant_confirm_by_lease(&self, lease: &mut Option<(u64, Instant)>) -> Result<(), ReadError> {
         let (role, term) = {
             let progress = self.leadership.progress.borrow();
             (progress.role, progress.term)
         };
-        let lasts = trust.is_some_and(|(of, until)| of == term && Instant::now() < until);
-        if role != Role::Leader || !lasts {
+        let is_valid =
+            lease.is_some_and(|(lease_term, deadline)| lease_term == term && Instant::now() < deadline);
+        if role != Role::Leader || !is_valid {
             self.confirm().await?;
-            *trust = Some((term, Instant::now() + self.leadership.patience));
+            *lease = Some((term, Instant::now() + self.leadership.timeout));
         }
         Ok(())
     }
 
-    fn answer(&self, reads: Vec<Read<M>>) {
+    fn execute(&self, reads: Vec<PendingRead<M>>) {
         let mut reads = reads.into_iter().peekable();
         while reads.peek().is_some() {
-            let some = reads.by_ref().take(BATCH_MAX).collect();
-            answer_some(&self.replica, some);
+            let batch = reads.by_ref().take(BATCH_MAX).collect();
+            execute_batch(&self.replica, batch);
         }
     }
 }
 
-fn answer_some<M: StateMachine>(replica: &Replica<M>, reads: Vec<Read<M>>) {
-    let mut long = Vec::new();
+fn execute_batch<M: StateMachine>(replica: &Replica<M>, reads: Vec<PendingRead<M>>) {
+    let mut scans = Vec::new();
     for read in reads {
-        match briefly(replica, read.query) {
+        match try_point_read(replica, read.query) {
             // Whoever has gone needs no answer.
-            Ok((_, answer)) => drop(read.reply.send(answer)),
-            Err(query) => long.push(Read { query, ..read }),
+            Ok((_, result)) => drop(read.reply.send(result)),
+            Err(query) => scans.push(PendingRead { query, ..read }),
         }
     }
-    if long.is_empty() {
+    if scans.is_empty() {
         return;
     }
-    replica.read(|machine, rows| {
-        for read in long {
-            let answer = query(replica, machine, rows, read.query);
-            let _ = read.reply.send(answer);
+    replica.read(|machine, reader| {
+        for read in scans {
+            let result = run_query(replica, machine, reader, read.query);
+            let _ = read.reply.send(result);
         }
     });
 }
 
 /// Answers a brief query, with the index of the last entry applied; gives any other back. The machine that says which it is also answers.
-pub(crate) fn briefly<M: StateMachine>(
+pub(crate) fn try_point_read<M: StateMachine>(
     replica: &Replica<M>,
-    asked: M::Query,
-) -> Result<(u64, Reply<M>), M::Query> {
-    replica.read_briefly(|applied, machine, rows| match machine.is_point_read(&asked) {
-        true => Ok((applied, query(replica, machine, rows, asked))),
-        false => Err(asked),
+    request: M::Query,
+) -> Result<(u64, ReadResult<M>), M::Query> {
+    replica.read_point(|applied, machine, reader| match machine.is_point_read(&request) {
+        true => Ok((applied, run_query(replica, machine, reader, request))),
+        false => Err(request),
     })
 }
 
 /// Runs one query. A panic in it is the query's failure, not the replica's; rows that cannot be read are the replica's.
-pub(crate) fn query<M: StateMachine>(
+pub(crate) fn run_query<M: StateMachine>(
     replica: &Replica<M>,
     machine: &M,
-    rows: &dyn flotilla_types::Reader,
+    reader: &dyn flotilla_types::Reader,
     query: M::Query,
-) -> Reply<M> {
-    match catch_unwind(AssertUnwindSafe(|| machine.query(rows, query))) {
-        Ok(answer) => answer.map_err(|error| {
+) -> ReadResult<M> {
+    match catch_unwind(AssertUnwindSafe(|| machine.query(reader, query))) {
+        Ok(result) => result.map_err(|error| {
             replica.fail(&error);
-            ReadError::Failed(describe(&error))
+            ReadError::Failed(error_chain(&error))
         }),
         Err(_) => Err(ReadError::Failed("the query panicked".to_owned())),
     }
@@ -269,7 +275,7 @@ pub(crate) fn query<M: StateMachine>(
 fn read_error(error: RaftError<C, LinearizableReadError<C>>) -> ReadError {
     match error {
         RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)) => {
-            ReadError::NotLeader { leader: leader(forward) }
+            ReadError::NotLeader { leader: leader_hint(forward) }
         }
         RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => ReadError::NoQuorum,
         RaftError::Fatal(_) => ReadError::Stopped,

@@ -10,34 +10,34 @@
 use flotilla_types::MemberId;
 
 /// For a member that is away one part in so many of the rows' bytes is kept.
-const AWAY_PART: u64 = 4;
+const OFFLINE_RETENTION_DIVISOR: u64 = 4;
 /// Beyond the rows' bytes a log may grow by what is enough for so many snapshots.
-const SPARE_SNAPSHOTS: u64 = 8;
+const SPARE_SNAPSHOT_INTERVALS: u64 = 8;
 
 /// A member that needs entries which are due to be purged, and are still there.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Behind {
+pub(crate) struct LaggingMember {
     pub member: MemberId,
     /// The last entry that it has, or will have with its snapshot.
-    pub has: u64,
+    pub matched_index: u64,
     /// Bytes of the log after that.
-    pub needs_bytes: u64,
-    pub gets_snapshot: bool,
+    pub lag_bytes: u64,
+    pub is_receiving_snapshot: bool,
 }
 
 /// A replica's sizes, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sizes {
-    pub rows: u64,
-    pub log: u64,
+pub(crate) struct ReplicaSizes {
+    pub data_bytes: u64,
+    pub log_bytes: u64,
     /// So much log is followed by a snapshot.
-    pub snapshot_every: u64,
+    pub snapshot_interval_bytes: u64,
 }
 
-impl Sizes {
+impl ReplicaSizes {
     /// The most log that is kept for anybody.
-    pub fn log_max(self) -> u64 {
-        self.rows.saturating_add(self.snapshot_every.saturating_mul(SPARE_SNAPSHOTS))
+    pub fn log_bytes_max(self) -> u64 {
+        self.data_bytes.saturating_add(self.snapshot_interval_bytes.saturating_mul(SPARE_SNAPSHOT_INTERVALS))
     }
 }
 
@@ -47,18 +47,21 @@ pub(crate) struct Retention {
     /// Entries after this one stay.
     pub keep_after: Option<u64>,
     /// Who is not waited for any more.
-    pub cut_off: Option<MemberId>,
+    pub abandoned: Option<MemberId>,
 }
 
-pub(crate) fn decide(behind: &[Behind], sizes: Sizes) -> Retention {
-    let is_full = sizes.log > sizes.log_max();
-    let last = behind.iter().min_by_key(|behind| behind.has);
-    let cut_off = last.filter(|_| is_full).map(|behind| behind.member);
+pub(crate) fn decide(lagging: &[LaggingMember], sizes: ReplicaSizes) -> Retention {
+    let is_full = sizes.log_bytes > sizes.log_bytes_max();
+    let slowest = lagging.iter().min_by_key(|lagging| lagging.matched_index);
+    let abandoned = slowest.filter(|_| is_full).map(|lagging| lagging.member);
     // The snapshot of a small group takes no longer than the log since the last one.
-    let is_worth = |behind: &Behind| behind.needs_bytes.max(sizes.snapshot_every) <= sizes.rows / AWAY_PART;
-    let kept =
-        behind.iter().filter(|one| Some(one.member) != cut_off && (one.gets_snapshot || is_worth(one)));
-    Retention { keep_after: kept.map(|behind| behind.has).min(), cut_off }
+    let is_worth_retaining = |lagging: &LaggingMember| {
+        lagging.lag_bytes.max(sizes.snapshot_interval_bytes) <= sizes.data_bytes / OFFLINE_RETENTION_DIVISOR
+    };
+    let retained = lagging.iter().filter(|member| {
+        Some(member.member) != abandoned && (member.is_receiving_snapshot || is_worth_retaining(member))
+    });
+    Retention { keep_after: retained.map(|lagging| lagging.matched_index).min(), abandoned }
 }
 
 #[cfg(test)]
@@ -66,29 +69,34 @@ mod tests {
     use super::*;
 
     /// Each member: its last entry, which is also its number; what it needs; whether it gets a snapshot.
-    fn decided(members: &[(u64, u64, bool)], rows: u64, log: u64) -> (Option<u64>, Option<u64>) {
-        let behind = |&(has, needs_bytes, gets_snapshot)| Behind {
-            member: MemberId(has),
-            has,
-            needs_bytes,
-            gets_snapshot,
+    fn decide_for(
+        members: &[(u64, u64, bool)],
+        data_bytes: u64,
+        log_bytes: u64,
+    ) -> (Option<u64>, Option<u64>) {
+        let lagging = |&(matched_index, lag_bytes, is_receiving_snapshot)| LaggingMember {
+            member: MemberId(matched_index),
+            matched_index,
+            lag_bytes,
+            is_receiving_snapshot,
         };
-        let behind: Vec<Behind> = members.iter().map(behind).collect();
-        let Retention { keep_after, cut_off } = decide(&behind, Sizes { rows, log, snapshot_every: 10 });
-        (keep_after, cut_off.map(MemberId::get))
+        let lagging: Vec<LaggingMember> = members.iter().map(lagging).collect();
+        let Retention { keep_after, abandoned } =
+            decide(&lagging, ReplicaSizes { data_bytes, log_bytes, snapshot_interval_bytes: 10 });
+        (keep_after, abandoned.map(MemberId::get))
     }
 
     #[test]
-    fn for_who_is_away_a_large_group_keeps_a_quarter_of_its_size() {
-        assert_eq!(decided(&[(5, 250, false)], 1000, 250), (Some(5), None));
-        assert_eq!(decided(&[(5, 251, false), (7, 20, false)], 1000, 251), (Some(7), None));
-        assert_eq!(decided(&[(5, 1, false)], 39, 1), (None, None), "a small one");
+    fn offline_member_retains_log_up_to_quarter_of_data_size() {
+        assert_eq!(decide_for(&[(5, 250, false)], 1000, 250), (Some(5), None));
+        assert_eq!(decide_for(&[(5, 251, false), (7, 20, false)], 1000, 251), (Some(7), None));
+        assert_eq!(decide_for(&[(5, 1, false)], 39, 1), (None, None), "a small one");
     }
 
     #[test]
-    fn for_who_gets_a_snapshot_everything_is_kept_until_the_log_is_too_long() {
-        assert_eq!(decided(&[(5, 1080, true)], 1000, 1080), (Some(5), None));
-        assert_eq!(decided(&[(5, 1081, true), (7, 900, true)], 1000, 1081), (Some(7), Some(5)));
-        assert_eq!(decided(&[(5, 300, false)], 1000, 1081), (None, Some(5)), "its stream holds the log");
+    fn snapshot_receiver_retains_log_up_to_limit() {
+        assert_eq!(decide_for(&[(5, 1080, true)], 1000, 1080), (Some(5), None));
+        assert_eq!(decide_for(&[(5, 1081, true), (7, 900, true)], 1000, 1081), (Some(7), Some(5)));
+        assert_eq!(decide_for(&[(5, 300, false)], 1000, 1081), (None, Some(5)), "its stream holds the log");
     }
 }

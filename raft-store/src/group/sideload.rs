@@ -5,30 +5,30 @@ use flotilla_types::{StateMachine, Wire};
 
 use super::Group;
 use crate::blocking::blocking;
-use crate::error::{ProposeError, describe};
+use crate::error::{ProposeError, error_chain};
 
 impl<M: StateMachine> Group<M> {
     /// Like [`Group::propose`], for a command that may carry many key-value pairs. If the state machine
     /// [splits them off](flotilla_types::Hints::split_sideloaded), they are replicated as an SST.
-    pub async fn propose_rows(&self, command: M::Command) -> Result<M::Response, ProposeError> {
-        let Some((rest, sst)) = blocking(|| self.build_sst(&command)) else {
+    pub async fn propose_bulk(&self, command: M::Command) -> Result<M::Response, ProposeError> {
+        let Some((stripped, sst)) = blocking(|| self.build_sst(&command)) else {
             return self.propose(command).await;
         };
         // Free the pairs now instead of holding them until the commit.
         drop(command);
-        self.inner.proposals.propose_with(rest, sst).await
+        self.inner.proposals.propose_with_sst(stripped, sst).await
     }
 
     /// Returns the command without its pairs, and their staged SST. `None` means: propose the command whole.
     fn build_sst(&self, command: &M::Command) -> Option<(M::Command, Bytes)> {
         let view = self.inner.replica.view.read().clone();
-        let bulk = view.machine.split_sideloaded(command, self.inner.limits.bulk_bytes_min)?;
-        let sst = view.db.engine.build_sst(&bulk.rows).inspect_err(|error| {
-            let error = describe(error);
+        let bulk = view.machine.split_sideloaded(command, self.inner.limits.sideload_bytes_min)?;
+        let sst = view.db.engine.build_sst(&bulk.pairs).inspect_err(|error| {
+            let error = error_chain(error);
             tracing::warn!(replica = %self.id(), error, "cannot build an SST; proposing the keys inline");
         });
         let sst = sst.ok()?;
         let fits = sst.len() + bulk.command.bytes_len() < self.inner.limits.command_bytes_max;
-        fits.then(|| (bulk.command, self.inner.replica.dir.disk().stage_table(sst)))
+        fits.then(|| (bulk.command, self.inner.replica.dir.disk().stage_sst(sst)))
     }
 }

@@ -5,9 +5,9 @@
 //! | [`LogKey::Format`] | `00` | the layout's version | written once |
 //! | [`LogKey::BatchSequence`] | `01` | the number of the last batch | overwritten by every batch |
 //! | [`LogKey::State`] | `02 gid incarnation member` | vote, committed, purged, last | overwritten by the replica's batches |
-//! | [`LogKey::Destroyed`] | `03 gid incarnation member` | empty | written once, in the batch that removes the replica; kept for ever |
+//! | [`LogKey::Tombstone`] | `03 gid incarnation member` | empty | written once, in the batch that removes the replica; kept for ever |
 //! | [`LogKey::Entry`] | `10 gid incarnation member index` | a log entry | written once, truncated or purged |
-//! | [`LogKey::Table`] | `11 gid incarnation member index term` | the table of an entry that has one, as it is | with its entry |
+//! | [`LogKey::Sst`] | `11 gid incarnation member index term` | the table of an entry that has one, as it is | with its entry |
 //!
 //! Numbers are big-endian u64, so that keys sort like them.
 
@@ -25,35 +25,35 @@ pub(crate) enum LogKey {
     /// What a replica has promised, and the bounds of its log.
     State(ReplicaId),
     /// A replica was here and was removed: it never comes back, whoever asks for it.
-    Destroyed(ReplicaId),
+    Tombstone(ReplicaId),
     /// One entry of a replica's log.
     Entry(ReplicaId, u64),
     /// The rows that come with the entry of this index and term. No other entry ever has both.
-    Table(ReplicaId, u64, u64),
+    Sst(ReplicaId, u64, u64),
 }
 
 const FORMAT: u8 = 0x00;
-const ROUND: u8 = 0x01;
+const BATCH_SEQUENCE: u8 = 0x01;
 const STATE: u8 = 0x02;
-const DESTROYED: u8 = 0x03;
+const TOMBSTONE: u8 = 0x03;
 const ENTRY: u8 = 0x10;
 /// The first byte of the keys of tables, which may be kept as files.
-pub(crate) const TABLE: u8 = 0x11;
+pub(crate) const SST: u8 = 0x11;
 
 impl LogKey {
     pub fn encode(self) -> Vec<u8> {
         match self {
             Self::Format => vec![FORMAT],
-            Self::BatchSequence => vec![ROUND],
+            Self::BatchSequence => vec![BATCH_SEQUENCE],
             Self::State(replica) => replica_key(STATE, replica),
-            Self::Destroyed(replica) => replica_key(DESTROYED, replica),
+            Self::Tombstone(replica) => replica_key(TOMBSTONE, replica),
             Self::Entry(replica, index) => {
                 let mut key = replica_key(ENTRY, replica);
                 key.extend_from_slice(&index.to_be_bytes());
                 key
             }
-            Self::Table(replica, index, term) => {
-                let mut key = replica_key(TABLE, replica);
+            Self::Sst(replica, index, term) => {
+                let mut key = replica_key(SST, replica);
                 key.extend_from_slice(&index.to_be_bytes());
                 key.extend_from_slice(&term.to_be_bytes());
                 key
@@ -69,23 +69,23 @@ impl LogKey {
             |n: &[u64]| ReplicaId { gid: n[0].into(), incarnation: n[1].into(), member: n[2].into() };
         match (*kind, numbers.as_slice()) {
             (FORMAT, []) => Some(Self::Format),
-            (ROUND, []) => Some(Self::BatchSequence),
+            (BATCH_SEQUENCE, []) => Some(Self::BatchSequence),
             (STATE, n @ [_, _, _]) => Some(Self::State(replica(n))),
-            (DESTROYED, n @ [_, _, _]) => Some(Self::Destroyed(replica(n))),
+            (TOMBSTONE, n @ [_, _, _]) => Some(Self::Tombstone(replica(n))),
             (ENTRY, n @ [_, _, _, index]) => Some(Self::Entry(replica(n), *index)),
-            (TABLE, n @ [_, _, _, index, term]) => Some(Self::Table(replica(n), *index, *term)),
+            (SST, n @ [_, _, _, index, term]) => Some(Self::Sst(replica(n), *index, *term)),
             _ => None,
         }
     }
 
     /// The range of all the state rows.
-    pub fn states() -> (Vec<u8>, Vec<u8>) {
+    pub fn state_range() -> (Vec<u8>, Vec<u8>) {
         (vec![STATE], vec![STATE + 1])
     }
 
     /// The ranges of all of a replica's entries, and of their tables.
-    pub fn entries(replica: ReplicaId) -> [(Vec<u8>, Vec<u8>); 2] {
-        [ENTRY, TABLE].map(|kind| {
+    pub fn entry_ranges(replica: ReplicaId) -> [(Vec<u8>, Vec<u8>); 2] {
+        [ENTRY, SST].map(|kind| {
             let start = replica_key(kind, replica);
             let end = prefix_end(&start);
             (start, end)
@@ -118,11 +118,11 @@ mod tests {
             LogKey::Format,
             LogKey::BatchSequence,
             LogKey::State(REPLICA),
-            LogKey::Destroyed(REPLICA),
+            LogKey::Tombstone(REPLICA),
             LogKey::Entry(REPLICA, 0),
             LogKey::Entry(REPLICA, 256),
-            LogKey::Table(REPLICA, 3, u64::MAX),
-            LogKey::Table(REPLICA, 4, 0),
+            LogKey::Sst(REPLICA, 3, u64::MAX),
+            LogKey::Sst(REPLICA, 4, 0),
         ];
         for key in keys {
             assert_eq!(LogKey::decode(&key.encode()), Some(key));
@@ -132,13 +132,13 @@ mod tests {
     }
 
     #[test]
-    fn a_replicas_entries_lie_in_its_range_and_no_others_do() {
+    fn entry_ranges_cover_only_their_replica() {
         let other = ReplicaId { gid: 2.into(), ..REPLICA };
         let ends = [
             (LogKey::Entry(REPLICA, u64::MAX), LogKey::Entry(other, 0)),
-            (LogKey::Table(REPLICA, u64::MAX, u64::MAX), LogKey::Table(other, 0, 0)),
+            (LogKey::Sst(REPLICA, u64::MAX, u64::MAX), LogKey::Sst(other, 0, 0)),
         ];
-        for ((start, end), (inside, outside)) in LogKey::entries(REPLICA).into_iter().zip(ends) {
+        for ((start, end), (inside, outside)) in LogKey::entry_ranges(REPLICA).into_iter().zip(ends) {
             let (inside, outside) = (inside.encode(), outside.encode());
             assert!(start <= inside && inside < end && end <= outside);
         }

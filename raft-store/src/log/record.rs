@@ -7,9 +7,9 @@ use bytes::{BufMut, Bytes};
 use flotilla_proto::raft_v1 as pb;
 use prost::Message;
 
-/// The layout's version in [`super::keys::LogKey::Format`].
+/// The layout's version in [`super::keys::LogKey::FormatVersion`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Format {
+pub(crate) struct FormatVersion {
     #[prost(uint32, tag = "1")]
     pub version: u32,
 }
@@ -23,7 +23,7 @@ pub(crate) struct BatchSequence {
 
 /// What a replica has promised, and the bounds of its log.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct ReplicaState {
+pub(crate) struct ReplicaLogRecord {
     /// The last vote.
     #[prost(message, optional, tag = "1")]
     pub vote: Option<pb::Vote>,
@@ -40,7 +40,7 @@ pub(crate) struct ReplicaState {
 
 /// What is left of a replica that was removed: that it was here.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Destroyed {}
+pub(crate) struct ReplicaTombstone {}
 
 /// What a data database holds: the replica's own row in it.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -56,7 +56,7 @@ pub(crate) struct AppliedState {
 const CRC_BYTES: usize = 4;
 
 /// A message as it is stored under `key`.
-pub(crate) fn seal(key: &[u8], message: &impl Message) -> Bytes {
+pub(crate) fn encode_record(key: &[u8], message: &impl Message) -> Bytes {
     let mut buffer = Vec::with_capacity(CRC_BYTES + message.encoded_len());
     buffer.put_u32_le(0);
     message.encode_raw(&mut buffer);
@@ -66,9 +66,9 @@ pub(crate) fn seal(key: &[u8], message: &impl Message) -> Bytes {
 }
 
 /// The message stored under `key`; an error if it is not the one that was sealed there.
-pub(crate) fn unseal<T: Message + Default>(key: &[u8], stored: &Bytes) -> io::Result<T> {
-    let corrupt = |what: &str| {
-        io::Error::new(io::ErrorKind::InvalidData, format!("the row under key {} {what}", hex(key)))
+pub(crate) fn decode_record<T: Message + Default>(key: &[u8], stored: &Bytes) -> io::Result<T> {
+    let corrupt = |detail: &str| {
+        io::Error::new(io::ErrorKind::InvalidData, format!("the row under key {} {detail}", hex(key)))
     };
     let Some((crc, body)) = stored.split_first_chunk::<CRC_BYTES>() else {
         return Err(corrupt("is too short"));
@@ -88,15 +88,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flipped_bit_or_another_key_is_noticed() {
-        let round = BatchSequence { number: 77 };
-        let sealed = seal(b"key", &round);
-        assert_eq!(unseal::<BatchSequence>(b"key", &sealed).expect("intact"), round);
-        assert!(unseal::<BatchSequence>(b"kez", &sealed).is_err());
-        for bit in 0..sealed.len() * 8 {
-            let mut bad = sealed.to_vec();
+    fn checksum_detects_bit_flip_and_wrong_key() {
+        let sequence = BatchSequence { number: 77 };
+        let encoded = encode_record(b"key", &sequence);
+        assert_eq!(decode_record::<BatchSequence>(b"key", &encoded).expect("intact"), sequence);
+        assert!(decode_record::<BatchSequence>(b"kez", &encoded).is_err());
+        for bit in 0..encoded.len() * 8 {
+            let mut bad = encoded.to_vec();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(unseal::<BatchSequence>(b"key", &bad.into()).is_err(), "bit {bit}");
+            assert!(decode_record::<BatchSequence>(b"key", &bad.into()).is_err(), "bit {bit}");
         }
     }
 }

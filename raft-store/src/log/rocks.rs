@@ -10,74 +10,75 @@ use rocksdb::{
     DB, DBCompressionType, DBRecoveryMode, Direction, IteratorMode, Options, ReadOptions, WriteOptions,
 };
 
-use super::engine::{LogEngine, Visit};
+use super::engine::{LogEngine, ScanVisitor};
 use super::keys::LogKey;
-use super::sideload::{SideloadDir, SideloadedSsts, is_table};
+use super::sideload::{SideloadDir, SideloadedSsts, is_sst_key};
 use super::wal;
-use crate::rocks::{common_options, open_with_retry, rocks_batch, rocks_io};
+use crate::rocks::{common_options, open_with_retry, rocks_error_to_io, to_rocks_batch};
 
 /// Small write buffers: only a rotated WAL is recycled, and overwriting a file syncs twice as fast as growing one.
 const WRITE_BUFFER_BYTES: usize = 16 * 1024 * 1024;
 /// By how much a node's may be smaller or larger.
-const WRITE_BUFFER_SPREAD_BYTES: u64 = 4 * 1024 * 1024;
+const WRITE_BUFFER_JITTER_BYTES: u64 = 4 * 1024 * 1024;
 /// A buffer grows by so much, and is full at a multiple of it. With RocksDB's megabyte there were eight sizes in effect, so in one cluster
 /// of three, two of three nodes had the same.
 const ARENA_BLOCK_BYTES: usize = 64 * 1024;
 /// When all but one are full, RocksDB slows the writer down to 16 MB/s and less, and so every group: a flush is to end before that.
-const WRITE_BUFFERS: i32 = 12;
+const WRITE_BUFFERS_MAX: i32 = 12;
 /// So many are written out as one table: most entries are purged by then, and are never written a second time.
 const WRITE_BUFFERS_TO_MERGE: i32 = 4;
 /// By the time that there are so many tables, most of their entries are purged, and a merge copies little. Until then they take up to
 /// half a gigabyte. Their size alone is not to bring a merge about.
-const LEVEL_ZERO_FILES: i32 = 8;
-const LEVEL_BYTES: u64 = 8 * 1024 * 1024 * 1024;
+const L0_COMPACTION_TRIGGER: i32 = 8;
+const LEVEL_BASE_BYTES: u64 = 8 * 1024 * 1024 * 1024;
 
 /// A log database.
 pub(crate) struct RocksLog {
     /// Closed first, while the database's lock keeps others out.
-    tables: SideloadedSsts,
+    ssts: SideloadedSsts,
     db: DB,
     fsync: bool,
 }
 
 impl RocksLog {
     /// Opens or creates it. Without `fsync` a power cut loses acknowledged writes.
-    pub fn open(dir: &Path, fsync: bool, place: &SideloadDir) -> io::Result<Self> {
+    pub fn open(dir: &Path, fsync: bool, sideload_dir: &SideloadDir) -> io::Result<Self> {
         // Without syncs, pages may reach the disk in any order.
         if fsync {
             wal::check(dir)?;
         }
-        let db = open_with_retry(|| DB::open(&options(write_buffer_bytes()), dir)).map_err(rocks_io)?;
-        let has_entry = |table: &[u8]| match LogKey::decode(table) {
-            Some(LogKey::Table(replica, index, _)) => {
-                let entry = db.get(LogKey::Entry(replica, index).encode()).map_err(rocks_io)?;
+        let db = open_with_retry(|| DB::open(&options(jittered_write_buffer_bytes()), dir))
+            .map_err(rocks_error_to_io)?;
+        let has_entry = |sst_key: &[u8]| match LogKey::decode(sst_key) {
+            Some(LogKey::Sst(replica, index, _)) => {
+                let entry = db.get(LogKey::Entry(replica, index).encode()).map_err(rocks_error_to_io)?;
                 Ok(entry.is_some())
             }
             _ => Ok(false),
         };
-        let tables = SideloadedSsts::open(dir, fsync, place, has_entry)?;
-        Ok(Self { tables, db, fsync })
+        let ssts = SideloadedSsts::open(dir, fsync, sideload_dir, has_entry)?;
+        Ok(Self { ssts, db, fsync })
     }
 }
 
 /// Of another size in each process. The members of a group write the same, and if all wrote their buffers out at once, no majority
 /// would be quick meanwhile.
-fn write_buffer_bytes() -> usize {
-    let random = RandomState::new().hash_one(()) % (2 * WRITE_BUFFER_SPREAD_BYTES);
-    WRITE_BUFFER_BYTES - WRITE_BUFFER_SPREAD_BYTES as usize + random as usize
+fn jittered_write_buffer_bytes() -> usize {
+    let random = RandomState::new().hash_one(()) % (2 * WRITE_BUFFER_JITTER_BYTES);
+    WRITE_BUFFER_BYTES - WRITE_BUFFER_JITTER_BYTES as usize + random as usize
 }
 
 fn options(write_buffer_bytes: usize) -> Options {
     let mut options = common_options();
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
-    options.set_max_write_buffer_number(WRITE_BUFFERS);
+    options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
     options.set_min_write_buffer_number_to_merge(WRITE_BUFFERS_TO_MERGE);
-    options.set_max_bytes_for_level_base(LEVEL_BYTES);
-    options.set_level_zero_file_num_compaction_trigger(LEVEL_ZERO_FILES);
-    options.set_level_zero_slowdown_writes_trigger(4 * LEVEL_ZERO_FILES);
-    options.set_level_zero_stop_writes_trigger(8 * LEVEL_ZERO_FILES);
-    options.set_recycle_log_file_num(WRITE_BUFFERS as usize);
+    options.set_max_bytes_for_level_base(LEVEL_BASE_BYTES);
+    options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
+    options.set_level_zero_slowdown_writes_trigger(4 * L0_COMPACTION_TRIGGER);
+    options.set_level_zero_stop_writes_trigger(8 * L0_COMPACTION_TRIGGER);
+    options.set_recycle_log_file_num(WRITE_BUFFERS_MAX as usize);
     // What follows the first bad record was never acknowledged, or else `wal` or the mark tells.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // What lives so short is not worth a processor's time, and large entries are compressed already.
@@ -88,17 +89,17 @@ fn options(write_buffer_bytes: usize) -> Options {
 
 impl LogEngine for RocksLog {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
-        if is_table(key) {
-            return self.tables.get(key);
+        if is_sst_key(key) {
+            return self.ssts.get(key);
         }
-        Ok(self.db.get(key).map_err(rocks_io)?.map(Bytes::from))
+        Ok(self.db.get(key).map_err(rocks_error_to_io)?.map(Bytes::from))
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> io::Result<()> {
+    fn scan(&self, start: &[u8], end: &[u8], visit: ScanVisitor<'_>) -> io::Result<()> {
         let mut bounds = ReadOptions::default();
         bounds.set_iterate_upper_bound(end);
-        for row in self.db.iterator_opt(IteratorMode::From(start, Direction::Forward), bounds) {
-            let (key, value) = row.map_err(rocks_io)?;
+        for pair in self.db.iterator_opt(IteratorMode::From(start, Direction::Forward), bounds) {
+            let (key, value) = pair.map_err(rocks_error_to_io)?;
             if !visit(&key, &value)? {
                 break;
             }
@@ -107,16 +108,16 @@ impl LogEngine for RocksLog {
     }
 
     fn write(&self, mut batch: WriteBatch) -> io::Result<()> {
-        let outdated = self.tables.take(&mut batch)?;
+        let obsolete = self.ssts.write_from_batch(&mut batch)?;
         let mut options = WriteOptions::default();
         options.set_sync(self.fsync);
-        self.db.write_opt(rocks_batch(&batch), &options).map_err(rocks_io)?;
-        self.tables.remove(outdated);
+        self.db.write_opt(to_rocks_batch(&batch), &options).map_err(rocks_error_to_io)?;
+        self.ssts.remove(obsolete);
         Ok(())
     }
 
-    fn bytes(&self) -> u64 {
-        crate::rocks::size_bytes(&self.db) + self.tables.bytes()
+    fn size_bytes(&self) -> u64 {
+        crate::rocks::size_bytes(&self.db) + self.ssts.bytes()
     }
 }
 
@@ -127,10 +128,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_that_differ_a_little_are_full_at_different_writes() {
-        let writes_until_full = |more: usize| {
+    fn jittered_memtables_fill_at_different_writes() {
+        let writes_until_full = |extra: usize| {
             let dir = tempfile::tempdir().unwrap();
-            let options = options(WRITE_BUFFER_BYTES + more * 200_000);
+            let options = options(WRITE_BUFFER_BYTES + extra * 200_000);
             let db = DB::open(&options, dir.path()).unwrap();
             (0..10_000u32).position(|key| {
                 db.put(key.to_be_bytes(), [7; 4000]).unwrap();

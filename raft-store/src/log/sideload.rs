@@ -19,13 +19,13 @@ use flotilla_types::{WriteBatch, WriteOp};
 use parking_lot::Mutex;
 use rustix::fs::{OFlags, fcntl_setfl};
 
-use super::keys::TABLE;
+use super::keys::SST;
 
 /// The directory beside the log's own files.
-const DIR: &str = "tables";
+const DIR_NAME: &str = "tables";
 /// What is being written.
-const UNFINISHED: &str = "unfinished";
-const STAGED: &str = "staged-";
+const TEMP_FILE_NAME: &str = "unfinished";
+const STAGED_PREFIX: &str = "staged-";
 /// Larger tables come while no client is at work, and there it is quicker if the leader and its followers write at the same time.
 const STAGED_BYTES_MAX: usize = 2 * 1024 * 1024;
 const SUFFIX: &str = ".sst";
@@ -37,35 +37,35 @@ const SECTOR_BYTES: usize = 4096;
 pub(crate) struct SideloadDir {
     dir: Arc<Mutex<PathBuf>>,
     /// How many databases take rows that no client can read yet.
-    loading: Arc<AtomicUsize>,
-    staging: Arc<Staging>,
+    bulk_loaders: Arc<AtomicUsize>,
+    staging: Arc<StagedFiles>,
 }
 
 /// Tables that are on disk before their entries.
 #[derive(Default)]
-struct Staging {
+struct StagedFiles {
     fsync: AtomicBool,
-    count: AtomicU64,
+    next_id: AtomicU64,
     /// By the address and the length of the table in memory: nothing else can be there while it lives.
     files: Mutex<BTreeMap<(usize, usize), PathBuf>>,
 }
 
-impl Staging {
-    fn take(&self, table: &[u8]) -> Option<PathBuf> {
-        self.files.lock().remove(&(table.as_ptr().addr(), table.len()))
+impl StagedFiles {
+    fn take(&self, sst: &[u8]) -> Option<PathBuf> {
+        self.files.lock().remove(&(sst.as_ptr().addr(), sst.len()))
     }
 }
 
 /// A table whose file goes with it, unless the log has taken that.
-struct Staged(Bytes, Arc<Staging>);
+struct StagedSst(Bytes, Arc<StagedFiles>);
 
-impl AsRef<[u8]> for Staged {
+impl AsRef<[u8]> for StagedSst {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Drop for Staged {
+impl Drop for StagedSst {
     fn drop(&mut self) {
         // What stays goes at the next start.
         let _ = self.1.take(&self.0).map(fs::remove_file);
@@ -74,75 +74,77 @@ impl Drop for Staged {
 
 impl SideloadDir {
     /// Writes a table that is about to be appended, and gives the same bytes. If that fails the log's writer does it, and hears why.
-    pub fn stage(&self, table: Bytes) -> Bytes {
+    pub fn stage(&self, sst: Bytes) -> Bytes {
         let dir = self.dir.lock().clone();
-        if table.len() > STAGED_BYTES_MAX || self.loading.load(Ordering::Relaxed) > 0 || dir == Path::new("")
+        if sst.len() > STAGED_BYTES_MAX
+            || self.bulk_loaders.load(Ordering::Relaxed) > 0
+            || dir == Path::new("")
         {
-            return table;
+            return sst;
         }
         let staging = &self.staging;
-        let path = dir.join(format!("{STAGED}{}", staging.count.fetch_add(1, Ordering::Relaxed)));
+        let path = dir.join(format!("{STAGED_PREFIX}{}", staging.next_id.fetch_add(1, Ordering::Relaxed)));
         let fsync = staging.fsync.load(Ordering::Relaxed);
-        if let Err(error) = File::create_new(&path).and_then(|_| write_file(&path, &table, fsync)) {
+        if let Err(error) = File::create_new(&path).and_then(|_| write_file(&path, &sst, fsync)) {
             tracing::warn!(%error, "cannot write a table ahead of its entry: the log's writer tries again");
             let _ = fs::remove_file(&path);
-            return table;
+            return sst;
         }
-        let earlier = staging.files.lock().insert((table.as_ptr().addr(), table.len()), path);
-        let _ = earlier.map(fs::remove_file);
-        Bytes::from_owner(Staged(table, staging.clone()))
+        let replaced = staging.files.lock().insert((sst.as_ptr().addr(), sst.len()), path);
+        let _ = replaced.map(fs::remove_file);
+        Bytes::from_owner(StagedSst(sst, staging.clone()))
     }
 
     /// Gives the table under this key another name as well; false: it is not there (yet).
-    pub fn link(&self, key: &[u8], to: &Path) -> bool {
+    pub fn hard_link(&self, key: &[u8], to: &Path) -> bool {
         fs::hard_link(self.dir.lock().join(file_name(key)), to).is_ok()
     }
 
     /// A database begins or ends to take rows that no client can read yet. While any does, no table is written ahead of its entry.
     pub fn set_bulk_loading(&self, loading: bool) {
         match loading {
-            true => self.loading.fetch_add(1, Ordering::Relaxed),
-            false => self.loading.fetch_sub(1, Ordering::Relaxed),
+            true => self.bulk_loaders.fetch_add(1, Ordering::Relaxed),
+            false => self.bulk_loaders.fetch_sub(1, Ordering::Relaxed),
         };
     }
 }
 
-/// The rows of the log under [`TABLE`]. One thread writes.
+/// The rows of the log under [`SST`]. One thread writes.
 pub(crate) struct SideloadedSsts {
     dir: PathBuf,
     fsync: bool,
-    place: SideloadDir,
+    sideload_dir: SideloadDir,
     /// Every table's key and how many bytes it has.
-    bytes: Mutex<BTreeMap<Bytes, u64>>,
+    sizes: Mutex<BTreeMap<Bytes, u64>>,
 }
 
 impl SideloadedSsts {
-    /// Opens those of the log in `log`, and removes what `has_entry` does not know.
+    /// Opens those of the log in `log_dir`, and removes what `has_entry` does not know.
     pub fn open(
-        log: &Path,
+        log_dir: &Path,
         fsync: bool,
-        place: &SideloadDir,
+        sideload_dir: &SideloadDir,
         has_entry: impl Fn(&[u8]) -> io::Result<bool>,
     ) -> io::Result<Self> {
-        let dir = log.join(DIR);
+        let dir = log_dir.join(DIR_NAME);
         fs::create_dir_all(&dir)?;
         let mut bytes = BTreeMap::new();
         for file in fs::read_dir(&dir)? {
             let file = file?;
-            match key_of(&file.file_name().to_string_lossy()) {
+            match key_from_file_name(&file.file_name().to_string_lossy()) {
                 Some(key) if has_entry(&key)? => drop(bytes.insert(key, file.metadata()?.len())),
                 _ => fs::remove_file(file.path())?,
             }
         }
-        place.staging.fsync.store(fsync, Ordering::Relaxed);
-        place.dir.lock().clone_from(&dir);
-        Ok(Self { dir, fsync, place: place.clone(), bytes: Mutex::new(bytes) })
+        sideload_dir.staging.fsync.store(fsync, Ordering::Relaxed);
+        sideload_dir.dir.lock().clone_from(&dir);
+        Ok(Self { dir, fsync, sideload_dir: sideload_dir.clone(), sizes: Mutex::new(bytes) })
     }
 
     /// The table under this key.
     pub fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         match fs::read(self.dir.join(file_name(key))) {
-            Ok(table) => Ok(Some(table.into())),
+            Ok(sst) => Ok(Some(sst.into())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -150,70 +152,70 @@ impl SideloadedSsts {
 
     /// How many bytes all of them have.
     pub fn bytes(&self) -> u64 {
-        self.bytes.lock().values().sum()
+        self.sizes.lock().values().sum()
     }
 
     /// Takes what concerns tables out of a batch. New ones are on disk when this returns; those that it gives back are to be removed once
     /// the rest of the batch is on disk, too.
-    pub fn take(&self, batch: &mut WriteBatch) -> io::Result<BTreeSet<Bytes>> {
-        let (mut new, mut old) = (BTreeMap::new(), BTreeSet::new());
-        let concerns = |op: &WriteOp| match op {
-            WriteOp::Put { key, .. } | WriteOp::Delete { key } => is_table(key),
-            WriteOp::DeleteRange { start, .. } => is_table(start),
+    pub fn write_from_batch(&self, batch: &mut WriteBatch) -> io::Result<BTreeSet<Bytes>> {
+        let (mut added, mut obsolete) = (BTreeMap::new(), BTreeSet::new());
+        let is_sst_op = |op: &WriteOp| match op {
+            WriteOp::Put { key, .. } | WriteOp::Delete { key } => is_sst_key(key),
+            WriteOp::DeleteRange { start, .. } => is_sst_key(start),
         };
         // Most writes of the log: they stay where they are.
-        if !batch.ops.iter().any(concerns) {
-            return Ok(old);
+        if !batch.ops.iter().any(is_sst_op) {
+            return Ok(obsolete);
         }
-        let (tables, rest) = std::mem::take(&mut batch.ops).into_iter().partition::<Vec<_>, _>(concerns);
+        let (sst_ops, rest) = std::mem::take(&mut batch.ops).into_iter().partition::<Vec<_>, _>(is_sst_op);
         batch.ops = rest;
-        for op in tables {
+        for op in sst_ops {
             match op {
                 WriteOp::Put { key, value } => {
-                    old.remove(&key);
-                    new.insert(key, value);
+                    obsolete.remove(&key);
+                    added.insert(key, value);
                 }
                 WriteOp::Delete { key } => {
-                    new.remove(&key);
-                    old.insert(key);
+                    added.remove(&key);
+                    obsolete.insert(key);
                 }
                 WriteOp::DeleteRange { start, end } => {
-                    new.retain(|key, _| *key < start || *key >= end);
-                    old.extend(self.bytes.lock().range(start..end).map(|(key, _)| key.clone()));
+                    added.retain(|key, _| *key < start || *key >= end);
+                    obsolete.extend(self.sizes.lock().range(start..end).map(|(key, _)| key.clone()));
                 }
             }
         }
-        for (key, table) in &new {
-            self.write(key, table)?;
+        for (key, sst) in &added {
+            self.write(key, sst)?;
         }
-        if !new.is_empty() && self.fsync {
+        if !added.is_empty() && self.fsync {
             File::open(&self.dir)?.sync_all()?;
         }
-        Ok(old)
+        Ok(obsolete)
     }
 
     /// A file that has its name is whole, and never changes: a data database may have it, too.
-    fn write(&self, key: &Bytes, table: &[u8]) -> io::Result<()> {
+    fn write(&self, key: &Bytes, sst: &[u8]) -> io::Result<()> {
         let name = self.dir.join(file_name(key));
         // What stays all the same goes at the next start.
         let rename = |staged| fs::rename(&staged, &name).inspect_err(|_| drop(fs::remove_file(&staged)));
-        if self.place.staging.take(table).is_none_or(|staged: PathBuf| rename(staged).is_err()) {
-            fs::rename(self.write_unfinished(table)?, name)?;
+        if self.sideload_dir.staging.take(sst).is_none_or(|staged: PathBuf| rename(staged).is_err()) {
+            fs::rename(self.write_temp_file(sst)?, name)?;
         }
-        self.bytes.lock().insert(key.clone(), table.len() as u64);
+        self.sizes.lock().insert(key.clone(), sst.len() as u64);
         Ok(())
     }
 
-    fn write_unfinished(&self, table: &[u8]) -> io::Result<PathBuf> {
-        let unfinished = self.dir.join(UNFINISHED);
-        write_file(&unfinished, table, self.fsync)?;
-        Ok(unfinished)
+    fn write_temp_file(&self, sst: &[u8]) -> io::Result<PathBuf> {
+        let temp_path = self.dir.join(TEMP_FILE_NAME);
+        write_file(&temp_path, sst, self.fsync)?;
+        Ok(temp_path)
     }
 
     /// Removes tables without entries. What cannot be removed now goes at the next start.
     pub fn remove(&self, keys: BTreeSet<Bytes>) {
         for key in keys {
-            self.bytes.lock().remove(&key);
+            self.sizes.lock().remove(&key);
             if let Err(error) = fs::remove_file(self.dir.join(file_name(&key)))
                 && error.kind() != io::ErrorKind::NotFound
             {
@@ -252,8 +254,8 @@ fn write_direct(path: &Path, bytes: &[u8]) -> io::Result<File> {
 }
 
 /// Whether a row is a table.
-pub(crate) fn is_table(key: &[u8]) -> bool {
-    key.first() == Some(&TABLE)
+pub(crate) fn is_sst_key(key: &[u8]) -> bool {
+    key.first() == Some(&SST)
 }
 
 fn file_name(key: &[u8]) -> String {
@@ -261,7 +263,7 @@ fn file_name(key: &[u8]) -> String {
     hex + SUFFIX
 }
 
-fn key_of(name: &str) -> Option<Bytes> {
+fn key_from_file_name(name: &str) -> Option<Bytes> {
     let hex = name.strip_suffix(SUFFIX)?;
     let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
     bytes.collect::<Option<Vec<u8>>>().map(Bytes::from)
@@ -272,121 +274,122 @@ mod tests {
     use super::*;
 
     fn key(last: u8) -> Bytes {
-        Bytes::from(vec![TABLE, 0xab, last])
+        Bytes::from(vec![SST, 0xab, last])
     }
 
-    fn put(batch: &mut WriteBatch, last: u8, table: &'static [u8]) {
-        batch.put(key(last), table);
+    fn put(batch: &mut WriteBatch, last: u8, sst: &'static [u8]) {
+        batch.put(key(last), sst);
     }
 
-    fn write(tables: &SideloadedSsts, change: impl FnOnce(&mut WriteBatch)) {
+    fn write(ssts: &SideloadedSsts, change: impl FnOnce(&mut WriteBatch)) {
         let mut batch = WriteBatch::default();
         change(&mut batch);
         batch.put("other", "row");
-        let old = tables.take(&mut batch).expect("a sound disk");
+        let obsolete = ssts.write_from_batch(&mut batch).expect("a sound disk");
         assert_eq!(batch.ops.len(), 1, "the rest is for the database");
-        tables.remove(old);
+        ssts.remove(obsolete);
     }
 
     #[test]
-    fn a_staged_table_is_written_once_and_leaves_nothing_behind() {
+    fn staged_sst_is_written_once_and_cleaned_up() {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().expect("temporary directory");
-        let place = SideloadDir::default();
-        let open = || SideloadedSsts::open(dir.path(), true, &place, |_| Ok(false)).expect("opens");
+        let sideload_dir = SideloadDir::default();
+        let open = || SideloadedSsts::open(dir.path(), true, &sideload_dir, |_| Ok(false)).expect("opens");
         let files = || {
-            let files = fs::read_dir(dir.path().join(DIR)).expect("list").flatten();
+            let files = fs::read_dir(dir.path().join(DIR_NAME)).expect("list").flatten();
             files.map(|file| file.metadata().expect("a file").ino()).collect::<Vec<_>>()
         };
-        let tables = open();
-        drop(place.stage(Bytes::from(vec![1; 100])));
+        let ssts = open();
+        drop(sideload_dir.stage(Bytes::from(vec![1; 100])));
         assert!(files().is_empty(), "it was never appended");
-        let table = place.stage(Bytes::from(vec![2; 100]));
+        let sst = sideload_dir.stage(Bytes::from(vec![2; 100]));
         let staged = files();
-        write(&tables, |batch| batch.put(key(1), table.clone()));
+        write(&ssts, |batch| batch.put(key(1), sst.clone()));
         assert_eq!((files(), staged.len()), (staged, 1), "the same file");
         // Appended again, or only a part of one: the writer does it.
-        let other = place.stage(Bytes::from(vec![3; 100]));
-        write(&tables, |batch| {
-            batch.put(key(2), table.clone());
+        let other = sideload_dir.stage(Bytes::from(vec![3; 100]));
+        write(&ssts, |batch| {
+            batch.put(key(2), sst.clone());
             batch.put(key(3), other.slice(..50));
         });
-        drop(table);
-        let all = [1, 2, 3].map(|last| tables.get(&key(last)).expect("reads").expect("there").to_vec());
-        assert_eq!(all, [vec![2; 100], vec![2; 100], vec![3; 50]]);
+        drop(sst);
+        let read_all = [1, 2, 3].map(|last| ssts.get(&key(last)).expect("reads").expect("there").to_vec());
+        assert_eq!(read_all, [vec![2; 100], vec![2; 100], vec![3; 50]]);
         // A crash; what was staged before it is not relied on.
-        let tables = open();
+        let ssts = open();
         assert!(files().is_empty());
-        write(&tables, |batch| batch.put(key(4), other.clone()));
-        assert_eq!(tables.get(&key(4)).expect("reads"), Some(other));
+        write(&ssts, |batch| batch.put(key(4), other.clone()));
+        assert_eq!(ssts.get(&key(4)).expect("reads"), Some(other));
     }
 
     #[test]
-    fn a_table_that_cannot_be_staged_is_left_to_the_writer() {
+    fn failed_staging_falls_back_to_log_writer() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let place = SideloadDir::default();
-        let tables = SideloadedSsts::open(dir.path(), true, &place, |_| Ok(false)).expect("opens");
-        fs::remove_dir(dir.path().join(DIR)).expect("it is empty");
-        let table = place.stage(Bytes::from(vec![1; 100]));
+        let sideload_dir = SideloadDir::default();
+        let ssts = SideloadedSsts::open(dir.path(), true, &sideload_dir, |_| Ok(false)).expect("opens");
+        fs::remove_dir(dir.path().join(DIR_NAME)).expect("it is empty");
+        let sst = sideload_dir.stage(Bytes::from(vec![1; 100]));
         let mut batch = WriteBatch::default();
-        batch.put(key(1), table.clone());
-        tables.take(&mut batch).expect_err("the entry must not be acknowledged");
-        fs::create_dir(dir.path().join(DIR)).expect("a sound disk");
-        write(&tables, |batch| batch.put(key(1), table));
-        assert_eq!(tables.get(&key(1)).expect("reads"), Some(vec![1; 100].into()));
+        batch.put(key(1), sst.clone());
+        ssts.write_from_batch(&mut batch).expect_err("the entry must not be acknowledged");
+        fs::create_dir(dir.path().join(DIR_NAME)).expect("a sound disk");
+        write(&ssts, |batch| batch.put(key(1), sst));
+        assert_eq!(ssts.get(&key(1)).expect("reads"), Some(vec![1; 100].into()));
     }
 
     #[test]
-    fn tables_that_go_past_the_cache_are_the_same() {
+    fn direct_io_round_trips_unaligned_sizes() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let place = SideloadDir::default();
-        let tables = SideloadedSsts::open(dir.path(), true, &place, |_| Ok(false)).expect("opens");
+        let sideload_dir = SideloadDir::default();
+        let ssts = SideloadedSsts::open(dir.path(), true, &sideload_dir, |_| Ok(false)).expect("opens");
         for length in [1, SECTOR_BYTES - 1, SECTOR_BYTES, 3 * SECTOR_BYTES + 1] {
-            let table: Bytes = (1..=250).cycle().take(length).collect();
-            let staged = place.stage(table.clone());
-            place.set_bulk_loading(true);
-            write(&tables, |batch| batch.put(key(2), staged));
-            write(&tables, |batch| batch.put(key(1), table.clone()));
-            place.set_bulk_loading(false);
-            let found = [1, 2].map(|last| tables.get(&key(last)).expect("reads"));
-            assert!(found.iter().all(|found| found.as_ref() == Some(&table)), "{length} bytes");
+            let sst: Bytes = (1..=250).cycle().take(length).collect();
+            let staged = sideload_dir.stage(sst.clone());
+            sideload_dir.set_bulk_loading(true);
+            write(&ssts, |batch| batch.put(key(2), staged));
+            write(&ssts, |batch| batch.put(key(1), sst.clone()));
+            sideload_dir.set_bulk_loading(false);
+            let found = [1, 2].map(|last| ssts.get(&key(last)).expect("reads"));
+            assert!(found.iter().all(|found| found.as_ref() == Some(&sst)), "{length} bytes");
         }
     }
 
     #[test]
-    fn tables_are_files_that_follow_the_order_of_a_batch() {
+    fn sst_files_follow_batch_order() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let place = SideloadDir::default();
+        let sideload_dir = SideloadDir::default();
         let open = |known: &[u8]| {
-            SideloadedSsts::open(dir.path(), true, &place, |key| Ok(known.contains(&key[2]))).expect("opens")
+            SideloadedSsts::open(dir.path(), true, &sideload_dir, |key| Ok(known.contains(&key[2])))
+                .expect("opens")
         };
-        let tables = open(&[]);
-        write(&tables, |batch| {
+        let ssts = open(&[]);
+        write(&ssts, |batch| {
             (1..=4).for_each(|last| put(batch, last, b"first"));
             batch.delete_range(key(2), key(4));
             put(batch, 3, b"again");
         });
-        let all = |tables: &SideloadedSsts| {
-            (1..=4).map(|last| tables.get(&key(last)).expect("reads")).collect::<Vec<_>>()
+        let read_all = |ssts: &SideloadedSsts| {
+            (1..=4).map(|last| ssts.get(&key(last)).expect("reads")).collect::<Vec<_>>()
         };
-        let (first, again) = (Some(Bytes::from("first")), Some(Bytes::from("again")));
-        assert_eq!(all(&tables), [first.clone(), None, again.clone(), first.clone()]);
-        assert_eq!(tables.bytes(), 15);
+        let (first, second) = (Some(Bytes::from("first")), Some(Bytes::from("again")));
+        assert_eq!(read_all(&ssts), [first.clone(), None, second.clone(), first.clone()]);
+        assert_eq!(ssts.bytes(), 15);
         let linked = dir.path().join("linked");
-        assert!(place.link(&key(3), &linked) && !place.link(&key(2), &linked));
+        assert!(sideload_dir.hard_link(&key(3), &linked) && !sideload_dir.hard_link(&key(2), &linked));
         // Truncated, and appended again in the same batch.
-        write(&tables, |batch| {
+        write(&ssts, |batch| {
             batch.delete_range(key(0), key(9));
             put(batch, 3, b"third");
         });
-        assert_eq!(all(&tables), [None, None, Some(Bytes::from("third")), None]);
+        assert_eq!(read_all(&ssts), [None, None, Some(Bytes::from("third")), None]);
         assert_eq!(fs::read(&linked).expect("it stays"), b"again", "what was taken over never changes");
-        drop(tables);
-        assert_eq!(fs::read_dir(dir.path().join(DIR)).expect("list").count(), 1, "the others are gone");
-        fs::write(dir.path().join(DIR).join(UNFINISHED), "half").expect("write");
-        let tables = open(&[3]);
-        assert_eq!((all(&tables)[2].is_some(), tables.bytes()), (true, 5));
-        assert!(all(&open(&[])).iter().all(Option::is_none));
-        assert_eq!(fs::read_dir(dir.path().join(DIR)).expect("list").count(), 0);
+        drop(ssts);
+        assert_eq!(fs::read_dir(dir.path().join(DIR_NAME)).expect("list").count(), 1, "the others are gone");
+        fs::write(dir.path().join(DIR_NAME).join(TEMP_FILE_NAME), "half").expect("write");
+        let ssts = open(&[3]);
+        assert_eq!((read_all(&ssts)[2].is_some(), ssts.bytes()), (true, 5));
+        assert!(read_all(&open(&[])).iter().all(Option::is_none));
+        assert_eq!(fs::read_dir(dir.path().join(DIR_NAME)).expect("list").count(), 0);
     }
 }

@@ -10,8 +10,8 @@ use futures::stream::{self, Stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, RaftLogReader};
 
-use super::replica::{READ_BYTES, ReplicaLog, next};
-use super::writer::Done;
+use super::replica::{READ_BYTES_MAX, ReplicaLog, next_index};
+use super::writer::Completion;
 use crate::invariants;
 use crate::raft_types::{C, Entry, LogId, Vote};
 use crate::state::erased::ErasedReplica;
@@ -35,7 +35,7 @@ impl LogStore {
     }
 }
 
-fn indexes(range: impl RangeBounds<u64>) -> Range<u64> {
+fn to_index_range(range: impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(&start) => start,
         Bound::Excluded(&start) => start + 1,
@@ -55,35 +55,35 @@ impl RaftLogReader<C> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
         let read = |(log, range): (Arc<ReplicaLog>, Range<u64>)| async move {
-            let end = range.end.min(log.next());
-            let entries = log.read(range.start..end, READ_BYTES)?;
+            let end = range.end.min(log.next_index());
+            let entries = log.read(range.start..end, READ_BYTES_MAX)?;
             // What is applied comes from here: a hole must not pass for the end or be skipped.
             if range.start < end && entries.first().is_none_or(|first| first.log_id.index != range.start) {
-                return Err(log.missing(range.start));
+                return Err(log.missing_entry_error(range.start));
             }
             let Some(last) = entries.last() else { return Ok::<_, io::Error>(None) };
             let rest = last.log_id.index + 1..range.end;
             Ok(Some((stream::iter(entries.into_iter().map(Ok::<_, io::Error>)), (log, rest))))
         };
-        let pieces = stream::try_unfold((self.log.clone(), indexes(range)), read);
-        futures::TryStreamExt::try_flatten(pieces)
+        let batches = stream::try_unfold((self.log.clone(), to_index_range(range)), read);
+        futures::TryStreamExt::try_flatten(batches)
     }
 
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.log.read(indexes(range), usize::MAX)
+        self.log.read(to_index_range(range), usize::MAX)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let bytes_max = self.log.faults.choose(failpoint::TINY_LOG_READ, READ_BYTES, 1);
+        let bytes_max = self.log.faults.choose(failpoint::TINY_LOG_READ, READ_BYTES_MAX, 1);
         let entries = self.log.read(start..end, bytes_max)?;
         match entries.first() {
             Some(first) if first.log_id.index == start => Ok(entries),
             // A leader that was deposed and has got a snapshot meanwhile: its readers end soon.
-            Some(_) if start < next(&self.log.bounds().purged) => Ok(Vec::new()),
-            Some(_) => Err(self.log.missing(start)),
+            Some(_) if start < next_index(&self.log.bounds().purged) => Ok(Vec::new()),
+            Some(_) => Err(self.log.missing_entry_error(start)),
             None => Ok(entries),
         }
     }
@@ -127,13 +127,13 @@ impl RaftLogStorage<C> for LogStore {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let ids = entries.iter().map(|entry| entry.log_id);
         self.enforce(|_| invariants::entries_follow(self.log.bounds().last, ids))?;
-        self.log.append(entries, Done::Flushed(callback));
+        self.log.append(entries, Completion::Flushed(callback));
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let end = self.log.bounds().last;
-        self.enforce(|replica| invariants::truncation_spares_applied(last, end, replica.applied_next()))?;
+        self.enforce(|replica| invariants::truncation_keeps_applied(last, end, replica.applied_next()))?;
         self.log.truncate_after(last);
         Ok(())
     }

@@ -15,7 +15,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::files::{File, Files, OpenMode, sync_name};
+use crate::files::{File, FileSystem, OpenMode, sync_parent_dir};
 
 const SLOT_BYTES: u64 = 4096;
 const MAGIC: &[u8; 8] = b"flotmark";
@@ -28,23 +28,23 @@ pub(crate) struct SyncMarker {
 
 impl SyncMarker {
     /// Makes the file, durably, saying round 0.
-    pub fn create(files: &dyn Files, path: &Path) -> io::Result<Self> {
+    pub fn create(files: &dyn FileSystem, path: &Path) -> io::Result<Self> {
         let file = files.open(path, OpenMode::Create)?;
         file.set_len(2 * SLOT_BYTES)?;
-        let mark = Self { file };
-        mark.write(0)?;
-        mark.file.sync()?;
-        sync_name(files, path)?;
-        Ok(mark)
+        let marker = Self { file };
+        marker.write(0)?;
+        marker.file.sync()?;
+        sync_parent_dir(files, path)?;
+        Ok(marker)
     }
 
     /// Opens the file and reads the round.
-    pub fn open(files: &dyn Files, path: &Path) -> io::Result<(Self, u64)> {
+    pub fn open(files: &dyn FileSystem, path: &Path) -> io::Result<(Self, u64)> {
         let file = files.open(path, OpenMode::Update)?;
         let slots = [0, 1].map(|slot| read_slot(&*file, slot));
         let newest = slots.into_iter().flatten().max();
-        let bad = || io::Error::new(io::ErrorKind::InvalidData, "both slots of the mark are damaged");
-        Ok((Self { file }, newest.ok_or_else(bad)?))
+        let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "both slots of the mark are damaged");
+        Ok((Self { file }, newest.ok_or_else(corrupt)?))
     }
 
     /// Makes good what a power cut has torn, now that the log has turned out to reach up to `recovered`. Otherwise the
@@ -52,10 +52,10 @@ impl SyncMarker {
     pub fn repair(&self, recovered: u64) -> io::Result<()> {
         let torn = [0, 1].into_iter().find(|slot| read_slot(&*self.file, *slot).is_none());
         let Some(slot) = torn else { return Ok(()) };
-        let round = if recovered % 2 == slot { Some(recovered) } else { recovered.checked_sub(1) };
-        match round {
-            Some(round) => {
-                self.write(round)?;
+        let sequence = if recovered % 2 == slot { Some(recovered) } else { recovered.checked_sub(1) };
+        match sequence {
+            Some(sequence) => {
+                self.write(sequence)?;
                 self.sync()
             }
             // A new file: its second slot was never written.
@@ -63,14 +63,14 @@ impl SyncMarker {
         }
     }
 
-    /// Says that `round` is on disk.
-    pub fn write(&self, round: u64) -> io::Result<()> {
+    /// Says that `sequence` is on disk.
+    pub fn write(&self, sequence: u64) -> io::Result<()> {
         let mut record = [0; RECORD_BYTES];
         record[..8].copy_from_slice(MAGIC);
-        record[8..16].copy_from_slice(&round.to_le_bytes());
+        record[8..16].copy_from_slice(&sequence.to_le_bytes());
         let crc = crc32c::crc32c(&record[..16]);
         record[16..].copy_from_slice(&crc.to_le_bytes());
-        self.file.write_all_at(&record, (round % 2) * SLOT_BYTES)
+        self.file.write_all_at(&record, (sequence % 2) * SLOT_BYTES)
     }
 
     /// Makes the mark itself durable: at a clean stop.
@@ -84,47 +84,47 @@ fn read_slot(file: &dyn File, slot: u64) -> Option<u64> {
     file.read_exact_at(&mut record, slot * SLOT_BYTES).ok()?;
     let crc = u32::from_le_bytes(record[16..].try_into().ok()?);
     let intact = &record[..8] == MAGIC && crc32c::crc32c(&record[..16]) == crc;
-    let round = u64::from_le_bytes(record[8..16].try_into().ok()?);
-    (intact && round % 2 == slot).then_some(round)
+    let sequence = u64::from_le_bytes(record[8..16].try_into().ok()?);
+    (intact && sequence % 2 == slot).then_some(sequence)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::SystemFiles;
+    use crate::files::OsFileSystem;
 
     #[test]
-    fn remembers_the_newest_round_even_with_one_slot_torn() {
+    fn marker_survives_one_torn_slot() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("mark");
-        let mark = SyncMarker::create(&SystemFiles, &path).expect("create");
-        assert_eq!(SyncMarker::open(&SystemFiles, &path).expect("open").1, 0);
-        for round in 1..=9 {
-            mark.write(round).expect("write");
+        let marker = SyncMarker::create(&OsFileSystem, &path).expect("create");
+        assert_eq!(SyncMarker::open(&OsFileSystem, &path).expect("open").1, 0);
+        for sequence in 1..=9 {
+            marker.write(sequence).expect("write");
         }
-        assert_eq!(SyncMarker::open(&SystemFiles, &path).expect("open").1, 9);
-        mark.file.write_all_at(b"x", SLOT_BYTES).expect("damage");
-        assert_eq!(SyncMarker::open(&SystemFiles, &path).expect("open").1, 8);
-        mark.file.write_all_at(b"x", 0).expect("damage");
-        assert!(SyncMarker::open(&SystemFiles, &path).is_err());
+        assert_eq!(SyncMarker::open(&OsFileSystem, &path).expect("open").1, 9);
+        marker.file.write_all_at(b"x", SLOT_BYTES).expect("damage");
+        assert_eq!(SyncMarker::open(&OsFileSystem, &path).expect("open").1, 8);
+        marker.file.write_all_at(b"x", 0).expect("damage");
+        assert!(SyncMarker::open(&OsFileSystem, &path).is_err());
     }
 
     #[test]
-    fn a_torn_slot_is_made_good_before_the_other_is_written() {
+    fn torn_slot_is_repaired_before_next_write() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("mark");
-        let mark = SyncMarker::create(&SystemFiles, &path).expect("create");
-        mark.repair(0).expect("nothing to repair");
+        let marker = SyncMarker::create(&OsFileSystem, &path).expect("create");
+        marker.repair(0).expect("nothing to repair");
         for (recovered, torn) in [(1, 1), (2, 0), (10, 1), (11, 1), (12, 1)] {
-            mark.file.write_all_at(b"torn", torn * SLOT_BYTES).expect("damage");
-            let (mark, marked) = SyncMarker::open(&SystemFiles, &path).expect("the other slot");
+            marker.file.write_all_at(b"torn", torn * SLOT_BYTES).expect("damage");
+            let (marker, marked) = SyncMarker::open(&OsFileSystem, &path).expect("the other slot");
             assert!(marked <= recovered);
-            mark.repair(recovered).expect("repair");
+            marker.repair(recovered).expect("repair");
             let next = recovered + 1;
-            mark.file.write_all_at(b"torn", (next % 2) * SLOT_BYTES).expect("the next write is torn too");
-            let (mark, marked) = SyncMarker::open(&SystemFiles, &path).expect("still one");
+            marker.file.write_all_at(b"torn", (next % 2) * SLOT_BYTES).expect("the next write is torn too");
+            let (marker, marked) = SyncMarker::open(&OsFileSystem, &path).expect("still one");
             assert!(marked <= recovered, "the mark leads");
-            mark.repair(recovered).expect("repair");
+            marker.repair(recovered).expect("repair");
         }
     }
 }

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
 use flotilla_env::Environment;
-use flotilla_types::mutants::{self, Bug};
+use flotilla_types::mutants::{self, Mutant};
 use flotilla_types::{WriteBatch, WriteOp};
 use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex};
@@ -25,19 +25,19 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use super::engine::LogEngine;
 use super::keys::LogKey;
-use super::record::{BatchSequence, seal};
+use super::record::{BatchSequence, encode_record};
 use super::sync_marker::SyncMarker;
 use crate::disk::Disk;
 use crate::raft_types::C;
 
 /// Where a round stops taking more.
-const ROUND_BYTES_MAX: usize = 8 * 1024 * 1024;
+const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// How much may wait before leaders take no more.
 const QUEUE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Who writes the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Writer {
+pub enum LogWriterMode {
     /// A thread of its own: production.
     #[default]
     Thread,
@@ -46,30 +46,30 @@ pub enum Writer {
 }
 
 /// Who waits for an operation to be on disk.
-pub(crate) enum Done {
+pub(crate) enum Completion {
     /// Nobody.
-    Nobody,
+    None,
     /// openraft's append.
     Flushed(IOFlushed<C>),
     /// A task.
     Signal(oneshot::Sender<io::Result<()>>),
 }
 
-impl Done {
+impl Completion {
     /// Says that it is on disk, whether it is or not: what is left is nobody's.
-    pub fn hasten(self) -> Self {
+    pub fn mutant_complete_early(self) -> Self {
         match self {
-            Done::Flushed(callback) => callback.io_completed(Ok(())),
+            Completion::Flushed(callback) => callback.io_completed(Ok(())),
             other => return other,
         }
-        Done::Nobody
+        Completion::None
     }
 }
 
 /// Rows to write, in order.
 pub(crate) struct LogOp {
-    pub rows: Vec<WriteOp>,
-    pub done: Done,
+    pub writes: Vec<WriteOp>,
+    pub done: Completion,
     /// Where to say that the operation with this number is on disk.
     pub durable: Option<(Arc<AtomicU64>, u64)>,
 }
@@ -80,77 +80,78 @@ impl LogOp {
             WriteOp::Put { key, value } => key.len() + value.len(),
             _ => 64,
         };
-        self.rows.iter().map(size).sum()
+        self.writes.iter().map(size).sum()
     }
 }
 
 /// The handle to the writer.
 pub(crate) struct LogWriter {
-    shared: Arc<Shared>,
+    shared: Arc<WriterShared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-struct Shared {
-    queue: Mutex<Queue>,
+struct WriterShared {
+    queue: Mutex<OpQueue>,
     /// How much the queue holds.
     queued_bytes: AtomicUsize,
     /// Wakes the thread, or the task.
-    wake: Condvar,
-    notify: Notify,
-    rounds: Mutex<Rounds>,
+    wake_thread: Condvar,
+    wake_task: Notify,
+    batch_writer: Mutex<BatchWriter>,
     /// There is no writer (any more) to wake: whoever queues something writes it.
-    alone: AtomicBool,
+    write_inline: AtomicBool,
     /// What the first failed write failed on.
     poisoned: watch::Sender<Option<String>>,
 }
 
 #[derive(Default)]
-struct Queue {
+struct OpQueue {
     /// Each with its bytes.
     ops: VecDeque<(LogOp, usize)>,
     closed: bool,
 }
 
 /// What one round needs.
-struct Rounds {
+struct BatchWriter {
     engine: Arc<dyn LogEngine>,
-    mark: Option<SyncMarker>,
-    number: u64,
+    marker: Option<SyncMarker>,
+    sequence: u64,
     poison: Option<(io::ErrorKind, String)>,
     /// Written, and not yet acknowledged.
-    written: Vec<(LogOp, Written)>,
+    unacknowledged: Vec<(LogOp, WriteResult)>,
 }
 
-type Written = Result<(), (io::ErrorKind, String)>;
+type WriteResult = Result<(), (io::ErrorKind, String)>;
 
 impl LogWriter {
     /// Starts after round `number`.
     pub fn start(
         engine: Arc<dyn LogEngine>,
-        mark: Option<SyncMarker>,
-        number: u64,
-        writer: Writer,
+        marker: Option<SyncMarker>,
+        sequence: u64,
+        mode: LogWriterMode,
         disk: &Arc<dyn Disk>,
         env: &Environment,
     ) -> io::Result<Self> {
-        let rounds = Mutex::new(Rounds { engine, mark, number, poison: None, written: Vec::new() });
-        let shared = Arc::new(Shared {
+        let batch_writer =
+            Mutex::new(BatchWriter { engine, marker, sequence, poison: None, unacknowledged: Vec::new() });
+        let shared = Arc::new(WriterShared {
             queue: Mutex::default(),
             queued_bytes: AtomicUsize::new(0),
-            wake: Condvar::new(),
-            notify: Notify::new(),
-            rounds,
-            alone: AtomicBool::new(false),
+            wake_thread: Condvar::new(),
+            wake_task: Notify::new(),
+            batch_writer,
+            write_inline: AtomicBool::new(false),
             poisoned: watch::Sender::default(),
         });
-        let run = shared.clone();
-        let thread = match writer {
-            Writer::Thread => {
+        let worker = shared.clone();
+        let thread = match mode {
+            LogWriterMode::Thread => {
                 let name = "flotilla-log".to_owned();
-                Some(std::thread::Builder::new().name(name).spawn(move || run.run())?)
+                Some(std::thread::Builder::new().name(name).spawn(move || worker.run())?)
             }
-            Writer::Task => {
-                let task = Task(run);
+            LogWriterMode::Task => {
+                let task = WriterTask(worker);
                 let disk = disk.clone();
                 env.spawner.spawn(async move { task.run(&*disk).await });
                 None
@@ -171,18 +172,18 @@ impl LogWriter {
             self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
             queue.ops.push_back((op, bytes));
         }
-        if self.shared.alone.load(Ordering::Acquire) {
+        if self.shared.write_inline.load(Ordering::Acquire) {
             return self.shared.drain();
         }
-        self.shared.wake.notify_one();
-        self.shared.notify.notify_one();
+        self.shared.wake_thread.notify_one();
+        self.shared.wake_task.notify_one();
     }
 
     /// Queues rows and waits until they are on disk.
-    pub async fn write(&self, rows: Vec<WriteOp>) -> io::Result<()> {
-        let (done, wait) = oneshot::channel();
-        self.submit(LogOp { rows, done: Done::Signal(done), durable: None });
-        wait.await.unwrap_or_else(|_| Err(io::Error::other("the log's writer died")))
+    pub async fn write(&self, writes: Vec<WriteOp>) -> io::Result<()> {
+        let (done, receiver) = oneshot::channel();
+        self.submit(LogOp { writes, done: Completion::Signal(done), durable: None });
+        receiver.await.unwrap_or_else(|_| Err(io::Error::other("the log's writer died")))
     }
 
     /// Whether so much waits for the disk that nobody should propose more.
@@ -198,15 +199,15 @@ impl LogWriter {
     /// Resolves, with the reason, once a write has failed.
     pub async fn poisoned(&self) -> String {
         let mut poisoned = self.shared.poisoned.subscribe();
-        let why = poisoned.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
-        why.unwrap_or_default()
+        let reason = poisoned.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        reason.unwrap_or_default()
     }
 
     /// Writes what is queued, makes the mark durable and stops.
     pub fn close(&self) {
         self.shared.queue.lock().closed = true;
-        self.shared.wake.notify_one();
-        self.shared.notify.notify_one();
+        self.shared.wake_thread.notify_one();
+        self.shared.wake_task.notify_one();
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
@@ -214,8 +215,8 @@ impl LogWriter {
         }
         // What a task has left; a thread leaves nothing.
         self.shared.drain();
-        if let Some(mark) = &self.shared.rounds.lock().mark
-            && let Err(error) = mark.sync()
+        if let Some(marker) = &self.shared.batch_writer.lock().marker
+            && let Err(error) = marker.sync()
         {
             tracing::warn!(%error, "cannot sync the log's mark");
         }
@@ -229,20 +230,20 @@ impl Drop for LogWriter {
 }
 
 /// The writer as a task. However it ends, nobody waits for ever.
-struct Task(Arc<Shared>);
+struct WriterTask(Arc<WriterShared>);
 
-impl Drop for Task {
+impl Drop for WriterTask {
     fn drop(&mut self) {
-        self.0.alone.store(true, Ordering::Release);
+        self.0.write_inline.store(true, Ordering::Release);
         self.0.drain();
     }
 }
 
-impl Task {
+impl WriterTask {
     async fn run(&self, disk: &dyn Disk) {
         let shared = &self.0;
         loop {
-            let woken = shared.notify.notified();
+            let woken = shared.wake_task.notified();
             let (empty, closed) = {
                 let queue = shared.queue.lock();
                 (queue.ops.is_empty(), queue.closed)
@@ -251,9 +252,9 @@ impl Task {
                 (true, true) => return,
                 (true, false) => woken.await,
                 (false, _) => {
-                    disk.ready().await;
-                    shared.write(shared.round(&mut shared.queue.lock()));
-                    disk.ready().await;
+                    disk.io_delay().await;
+                    shared.write(shared.take_batch(&mut shared.queue.lock()));
+                    disk.io_delay().await;
                     shared.acknowledge();
                 }
             }
@@ -261,30 +262,30 @@ impl Task {
     }
 }
 
-impl Shared {
+impl WriterShared {
     fn run(&self) {
-        while let Some(ops) = self.take() {
+        while let Some(ops) = self.wait_for_batch() {
             self.write(ops);
             self.acknowledge();
         }
     }
 
     /// Everything queued, up to a bound; waits for the first; none once closed and empty.
-    fn take(&self) -> Option<Vec<LogOp>> {
+    fn wait_for_batch(&self) -> Option<Vec<LogOp>> {
         let mut queue = self.queue.lock();
         while queue.ops.is_empty() {
             if queue.closed {
                 return None;
             }
-            self.wake.wait(&mut queue);
+            self.wake_thread.wait(&mut queue);
         }
-        Some(self.round(&mut queue))
+        Some(self.take_batch(&mut queue))
     }
 
     /// What is queued, up to a bound.
-    fn round(&self, queue: &mut Queue) -> Vec<LogOp> {
+    fn take_batch(&self, queue: &mut OpQueue) -> Vec<LogOp> {
         let (mut taken, mut bytes) = (Vec::new(), 0);
-        while bytes < ROUND_BYTES_MAX
+        while bytes < BATCH_BYTES_MAX
             && let Some((op, size)) = queue.ops.pop_front()
         {
             bytes += size;
@@ -295,23 +296,23 @@ impl Shared {
     }
 
     fn write(&self, ops: Vec<LogOp>) {
-        let mut rounds = self.rounds.lock();
-        self.write_round(&mut rounds, ops);
+        let mut batch_writer = self.batch_writer.lock();
+        self.write_batch(&mut batch_writer, ops);
     }
 
-    fn write_round(&self, rounds: &mut Rounds, ops: Vec<LogOp>) {
-        rounds.write(ops);
-        let Some((_, why)) = &rounds.poison else { return };
-        self.poisoned.send_if_modified(|known| {
-            let news = known.is_none();
-            known.get_or_insert_with(|| why.clone());
-            news
+    fn write_batch(&self, batch_writer: &mut BatchWriter, ops: Vec<LogOp>) {
+        batch_writer.write(ops);
+        let Some((_, reason)) = &batch_writer.poison else { return };
+        self.poisoned.send_if_modified(|current| {
+            let is_first = current.is_none();
+            current.get_or_insert_with(|| reason.clone());
+            is_first
         });
     }
 
     /// Completes what was written. Outside the lock: a callback may queue more.
     fn acknowledge(&self) {
-        let written = std::mem::take(&mut self.rounds.lock().written);
+        let written = std::mem::take(&mut self.batch_writer.lock().unacknowledged);
         for (op, result) in written {
             complete(op, &result);
         }
@@ -320,55 +321,55 @@ impl Shared {
     fn drain(&self) {
         loop {
             self.acknowledge();
-            let mut rounds = self.rounds.lock();
-            let ops = self.round(&mut self.queue.lock());
+            let mut batch_writer = self.batch_writer.lock();
+            let ops = self.take_batch(&mut self.queue.lock());
             if ops.is_empty() {
                 return;
             }
-            self.write_round(&mut rounds, ops);
+            self.write_batch(&mut batch_writer, ops);
         }
     }
 }
 
-impl Rounds {
+impl BatchWriter {
     fn write(&mut self, mut ops: Vec<LogOp>) {
-        let rows = ops.iter_mut().flat_map(|op| std::mem::take(&mut op.rows)).collect::<Vec<_>>();
+        let writes = ops.iter_mut().flat_map(|op| std::mem::take(&mut op.writes)).collect::<Vec<_>>();
         let result = match &self.poison {
             Some(poison) => Err(poison.clone()),
-            None if rows.is_empty() => Ok(()),
-            None => self.sync(rows).map_err(|error| (error.kind(), error.to_string())),
+            None if writes.is_empty() => Ok(()),
+            None => self.write_synced(writes).map_err(|error| (error.kind(), error.to_string())),
         };
-        let result = if mutants::is(Bug::FsyncErrorSwallowed) { Ok(()) } else { result };
+        let result = if mutants::is_injected(Mutant::FsyncErrorSwallowed) { Ok(()) } else { result };
         if let Err(poison) = &result
             && self.poison.is_none()
         {
             tracing::error!(error = %poison.1, "the log cannot be written: every replica of this node stops");
             self.poison = Some(poison.clone());
         }
-        self.written.extend(ops.into_iter().map(|op| (op, result.clone())));
+        self.unacknowledged.extend(ops.into_iter().map(|op| (op, result.clone())));
     }
 
-    fn sync(&mut self, rows: Vec<WriteOp>) -> io::Result<()> {
-        let round = self.number + 1;
-        let mut batch = WriteBatch { ops: rows };
+    fn write_synced(&mut self, writes: Vec<WriteOp>) -> io::Result<()> {
+        let sequence = self.sequence + 1;
+        let mut batch = WriteBatch { ops: writes };
         let key = LogKey::BatchSequence.encode();
-        let value = seal(&key, &BatchSequence { number: round });
+        let value = encode_record(&key, &BatchSequence { number: sequence });
         batch.put(key, value);
         self.engine.write(batch)?;
-        self.number = round;
-        self.mark.as_ref().map_or(Ok(()), |mark| mark.write(round))
+        self.sequence = sequence;
+        self.marker.as_ref().map_or(Ok(()), |marker| marker.write(sequence))
     }
 }
 
-fn complete(op: LogOp, result: &Written) {
-    if let (Ok(()), Some((durable, number))) = (result, op.durable) {
-        durable.store(number, Ordering::Release);
+fn complete(op: LogOp, result: &WriteResult) {
+    if let (Ok(()), Some((durable, sequence))) = (result, op.durable) {
+        durable.store(sequence, Ordering::Release);
     }
-    let result = result.clone().map_err(|(kind, text)| io::Error::new(kind, text));
+    let result = result.clone().map_err(|(kind, message)| io::Error::new(kind, message));
     match op.done {
-        Done::Nobody => {}
-        Done::Flushed(callback) => callback.io_completed(result),
+        Completion::None => {}
+        Completion::Flushed(callback) => callback.io_completed(result),
         // A waiter that has gone needs no answer.
-        Done::Signal(done) => drop(done.send(result)),
+        Completion::Signal(done) => drop(done.send(result)),
     }
 }

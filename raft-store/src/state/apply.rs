@@ -10,8 +10,8 @@ use flotilla_types::{EngineError, StateMachine, Txn, Wire};
 use openraft::storage::{ApplyResponder, EntryResponder};
 use prost::Message;
 
-use super::engine::closed;
-use super::view::{Applied, MACHINE_KEYS, MachineRows, Replica, View};
+use super::engine::closed_error;
+use super::view::{AppliedPosition, AppliedView, Replica, STATE_MACHINE_KEYS, StateMachineReader};
 use crate::blocking::blocking;
 use crate::invariants;
 use crate::log::keys::LogKey;
@@ -26,9 +26,9 @@ const INLINE_BYTES_MAX: usize = 256 * 1024;
 /// One command of more may bring many rows, or large ones, for each of which an old one is looked for.
 const INLINE_COMMAND_BYTES_MAX: usize = 32 * 1024;
 /// About how many rows a command writes: a client's write, its key, its session, and now and then another.
-const COMMAND_ROWS: usize = 3;
+const WRITES_PER_COMMAND: usize = 3;
 /// Why a replica stops that is sound, but cannot read a command.
-pub(crate) const TOO_OLD: &str = "this node's software is older than a command in the log";
+pub(crate) const UNKNOWN_COMMAND_ERROR: &str = "this node's software is older than a command in the log";
 
 /// Entries to apply together.
 #[derive(Default)]
@@ -36,16 +36,16 @@ pub(crate) struct ApplyBatch {
     pub entries: Vec<EntryResponder<C>>,
     bytes: usize,
     /// The last entry brings a table, whose rows only a later round sees.
-    ends: bool,
-    has_long_command: bool,
+    ends_with_sst: bool,
+    has_large_command: bool,
 }
 
 impl ApplyBatch {
     pub fn push(&mut self, item: EntryResponder<C>) {
         self.bytes += match &item.0.payload {
             Payload::Normal(commands) => {
-                self.ends = !commands.table.is_empty();
-                self.has_long_command |= has_long_command(&commands.batch);
+                self.ends_with_sst = !commands.sst.is_empty();
+                self.has_large_command |= has_large_command(&commands.batch);
                 commands.len()
             }
             _ => 64,
@@ -54,116 +54,118 @@ impl ApplyBatch {
     }
 
     pub fn is_full(&self) -> bool {
-        self.ends || self.bytes >= BATCH_BYTES_MAX || self.entries.len() >= BATCH_ENTRIES_MAX
+        self.ends_with_sst || self.bytes >= BATCH_BYTES_MAX || self.entries.len() >= BATCH_ENTRIES_MAX
     }
 
     /// The index of the entry that brings a table, if one does.
-    pub fn table_index(&self) -> Option<u64> {
-        self.entries.last().filter(|_| self.ends).map(|(entry, _)| entry.log_id.index)
+    pub fn sst_index(&self) -> Option<u64> {
+        self.entries.last().filter(|_| self.ends_with_sst).map(|(entry, _)| entry.log_id.index)
     }
 
     /// Whether it is quick enough to run in the middle of other tasks.
     pub fn is_small(&self) -> bool {
         // A table gets a file.
-        self.bytes <= INLINE_BYTES_MAX && !self.ends && !self.has_long_command
+        self.bytes <= INLINE_BYTES_MAX && !self.ends_with_sst && !self.has_large_command
     }
 }
 
-fn has_long_command(batch: &Bytes) -> bool {
-    let is_long = |bytes: &Bytes| bytes.len() > INLINE_COMMAND_BYTES_MAX;
-    is_long(batch)
-        && pb::CommandBatch::decode(batch.clone()).is_ok_and(|all| all.commands.iter().any(is_long))
+fn has_large_command(batch: &Bytes) -> bool {
+    let is_large = |bytes: &Bytes| bytes.len() > INLINE_COMMAND_BYTES_MAX;
+    is_large(batch)
+        && pb::CommandBatch::decode(batch.clone()).is_ok_and(|decoded| decoded.commands.iter().any(is_large))
 }
 
-type Answers = Vec<(ApplyResponder<C>, Responses)>;
+type PendingResponses = Vec<(ApplyResponder<C>, Responses)>;
 
 impl<M: StateMachine> Replica<M> {
     /// Applies a round and answers it. On an error nothing of the round is visible, and the replica must stop.
     pub fn apply(&self, pending: ApplyBatch) -> Result<(), EngineError> {
         // A panic inside openraft's task would leave a node that calls itself leader and fails every write.
         let applied = catch_unwind(AssertUnwindSafe(|| self.apply_batch(pending)));
-        let answers = applied.unwrap_or_else(|panic| Err(panicked(&*panic)));
-        let answers = answers.inspect_err(|error| self.fail(error))?;
-        for (responder, responses) in answers {
+        let replies = applied.unwrap_or_else(|panic| Err(panic_to_error(&*panic)));
+        let replies = replies.inspect_err(|error| self.fail(error))?;
+        for (responder, responses) in replies {
             responder.send(responses);
         }
         Ok(())
     }
 
-    fn apply_batch(&self, pending: ApplyBatch) -> Result<Answers, EngineError> {
+    fn apply_batch(&self, pending: ApplyBatch) -> Result<PendingResponses, EngineError> {
         let before = self.view.read().clone();
         let mut machine = M::clone(&before.machine);
         let applied_before = before.applied.last;
         let mut applied = before.applied;
-        let mut answers = Answers::with_capacity(pending.entries.len());
-        let rows = MachineRows(before.db.engine.latest());
-        let mut txn = Txn::new(&rows);
-        let mut table = None;
+        let mut replies = PendingResponses::with_capacity(pending.entries.len());
+        let reader = StateMachineReader(before.db.engine.latest_reader());
+        let mut txn = Txn::new(&reader);
+        let mut sst = None;
         for (entry, responder) in pending.entries {
             if !self.allows_gaps {
                 check_order(&applied, entry.log_id.index)?;
                 debug_assert_eq!(invariants::entries_follow(applied.last, [entry.log_id]), Ok(()));
             }
-            debug_assert!(table.is_none(), "an entry with an SST must end its apply batch");
+            debug_assert!(sst.is_none(), "an entry with an SST must end its apply batch");
             let responses = match entry.payload {
                 Payload::Blank => Responses::default(),
                 Payload::Membership(members) => {
                     applied.membership = StoredMembership::new(Some(entry.log_id), members);
                     Responses::default()
                 }
-                Payload::Normal(Commands { batch, table: brought }) => {
-                    if !brought.is_empty() {
-                        txn.offer_bulk();
+                Payload::Normal(Commands { batch, sst: entry_sst }) => {
+                    if !entry_sst.is_empty() {
+                        txn.offer_sideloaded();
                     }
                     let responses = apply_commands(&mut machine, &mut txn, batch)?;
-                    if let Some(prefix) = txn.taken_bulk() {
+                    if let Some(prefix) = txn.accepted_sideload_prefix() {
                         let (index, term) = (entry.log_id.index, entry.log_id.leader_id.term);
-                        table = Some((brought, prefix.clone(), LogKey::Table(self.id, index, term).encode()));
+                        sst = Some((entry_sst, prefix.clone(), LogKey::Sst(self.id, index, term).encode()));
                     }
                     responses
                 }
             };
             applied.last = Some(entry.log_id);
-            answers.extend(responder.map(|responder| (responder, responses)));
+            replies.extend(responder.map(|responder| (responder, responses)));
         }
         machine.finish_batch(&mut txn);
         let mut batch = txn.into_batch();
-        drop(rows);
+        drop(reader);
         check_keys(&batch)?;
-        applied.put(&mut batch);
-        let next = crate::log::replica::next(&applied.last);
-        let mark = machine.gc_epoch();
+        applied.write_to(&mut batch);
+        let next_index = crate::log::replica::next_index(&applied.last);
+        let gc_epoch = machine.gc_epoch();
         before.db.engine.set_bulk_loading(machine.is_bulk_loading());
-        if let Some((table, prefix, log_key)) = table {
+        if let Some((sst, prefix, log_key)) = sst {
             // Before the rest, and not while readers wait: nobody reads these rows yet.
-            before.db.engine.ingest_sst(&table, prefix, &log_key)?;
-            self.faults.seen(probe::TABLE_TAKEN);
+            before.db.engine.ingest_sst(&sst, prefix, &log_key)?;
+            self.faults.hit(probe::SST_INGESTED);
         }
         let db = before.db.clone();
-        let after = View { machine: Arc::new(machine), db: before.db, applied };
+        let after = AppliedView { machine: Arc::new(machine), db: before.db, applied };
         // Before the lock is taken, not while readers wait for it.
         db.engine.prepare_write(&batch, &|| self.is_closed());
         let old = {
             let mut view = self.view.write();
             if !Arc::ptr_eq(&view.db, &db) {
-                return Err(closed());
+                return Err(closed_error());
             }
             assert_eq!(view.applied.last, applied_before, "two writers changed the applied state at once");
             db.engine.write(batch)?;
             std::mem::replace(&mut *view, after)
         };
         drop(old);
-        self.applied_next.send_replace(next);
-        self.garbage.send_if_modified(|(_, garbage)| std::mem::replace(garbage, mark) != mark);
-        Ok(answers)
+        self.applied_next.send_replace(next_index);
+        self.gc_trigger.send_if_modified(|(_, current)| std::mem::replace(current, gc_epoch) != gc_epoch);
+        Ok(replies)
     }
 }
 
 /// A gap would be applied for good, and nobody would ever know.
-fn check_order(applied: &Applied, index: u64) -> Result<(), EngineError> {
-    match crate::log::replica::next(&applied.last) {
-        next if next == index => Ok(()),
-        next => Err(EngineError::corrupt(format!("a gap: entry {index} was to be applied, {next} is next"))),
+fn check_order(applied: &AppliedPosition, index: u64) -> Result<(), EngineError> {
+    match crate::log::replica::next_index(&applied.last) {
+        next_index if next_index == index => Ok(()),
+        next_index => {
+            Err(EngineError::corrupt(format!("a gap: entry {index} was to be applied, {next_index} is next")))
+        }
     }
 }
 
@@ -174,10 +176,10 @@ fn apply_commands<M: StateMachine>(
 ) -> Result<Responses, EngineError> {
     let failed = |error| EngineError::new("decode a log entry", error);
     let batch = pb::CommandBatch::decode(batch).map_err(failed)?;
-    txn.reserve(COMMAND_ROWS * batch.commands.len());
+    txn.reserve(WRITES_PER_COMMAND * batch.commands.len());
     let mut responses = Vec::with_capacity(batch.commands.len());
     for command in batch.commands {
-        let command = decode_whole(command)?;
+        let command = decode_strict(command)?;
         responses.push(match M::may_block(&command) {
             true => blocking(|| machine.apply(txn, command))?,
             false => machine.apply(txn, command)?,
@@ -190,34 +192,34 @@ fn apply_commands<M: StateMachine>(
 ///
 /// A decoder leaves out what it does not know. Applied without it, a command would do something else here than on replicas with newer
 /// software, and nobody would notice. No client can bring this about: whoever proposes encodes what it has decoded itself.
-fn decode_whole<T: Wire>(stored: Bytes) -> Result<T, EngineError> {
+fn decode_strict<T: Wire>(stored: Bytes) -> Result<T, EngineError> {
     let len = stored.len();
     let command = T::decode_from(stored)?;
     match command.bytes_len() == len {
         true => Ok(command),
-        false => Err(EngineError::corrupt(TOO_OLD)),
+        false => Err(EngineError::corrupt(UNKNOWN_COMMAND_ERROR)),
     }
 }
 
 /// A machine that wrote over the replica's own rows would forget what was applied.
 fn check_keys(batch: &flotilla_types::WriteBatch) -> Result<(), EngineError> {
     use flotilla_types::WriteOp;
-    let foreign = |op: &WriteOp| match op {
-        WriteOp::Put { key, .. } | WriteOp::Delete { key } => !MACHINE_KEYS.contains(&key.as_ref()),
+    let is_reserved = |op: &WriteOp| match op {
+        WriteOp::Put { key, .. } | WriteOp::Delete { key } => !STATE_MACHINE_KEYS.contains(&key.as_ref()),
         WriteOp::DeleteRange { start, end } => {
-            start.as_ref() < MACHINE_KEYS.start || end.as_ref() > MACHINE_KEYS.end
+            start.as_ref() < STATE_MACHINE_KEYS.start || end.as_ref() > STATE_MACHINE_KEYS.end
         }
     };
-    match batch.ops.iter().any(foreign) {
+    match batch.ops.iter().any(is_reserved) {
         true => Err(EngineError::corrupt("the machine wrote a key that starts with 0x00 or 0xff")),
         false => Ok(()),
     }
 }
 
-fn panicked(panic: &(dyn std::any::Any + Send)) -> EngineError {
-    let text = panic.downcast_ref::<&str>().copied().map(str::to_owned);
-    let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
-    EngineError::corrupt(format!("apply panicked: {}", text.unwrap_or_default()))
+fn panic_to_error(panic: &(dyn std::any::Any + Send)) -> EngineError {
+    let message = panic.downcast_ref::<&str>().copied().map(str::to_owned);
+    let message = message.or_else(|| panic.downcast_ref::<String>().cloned());
+    EngineError::corrupt(format!("apply panicked: {}", message.unwrap_or_default()))
 }
 
 #[cfg(test)]
@@ -225,29 +227,32 @@ mod tests {
     use flotilla_types::engine::MemEngine;
 
     use super::*;
-    use crate::test_machine::{Command, Kv, PUT, command};
+    use crate::test_machine::{Command, PUT, TestKv, command};
 
     fn apply(command: Bytes) -> Result<u64, EngineError> {
-        let (mut machine, rows) = (Kv::default(), MemEngine::default().view());
+        let (mut machine, reader) = (TestKv::default(), MemEngine::default().view());
         let batch = pb::CommandBatch { commands: vec![command] };
-        apply_commands(&mut machine, &mut Txn::new(&rows), batch.encode_to_vec().into())?;
+        apply_commands(&mut machine, &mut Txn::new(&reader), batch.encode_to_vec().into())?;
         Ok(machine.applied())
     }
 
     #[test]
-    fn what_newer_software_added_to_a_command_is_not_passed_over() {
+    fn command_with_unknown_fields_stops_apply() {
         let known = Command { inner: Some(Box::new(command(PUT, "b", ""))), ..command(PUT, "a", "1") };
         // Field 15, one byte long: here, and in the message within, which is written last.
         let newer = [&known.to_bytes()[..], &[0x7a, 1, 9]].concat();
-        let mut within = known.to_bytes().to_vec();
+        let mut nested = known.to_bytes().to_vec();
         let inner_len = known.inner.as_ref().map_or(0, |inner| inner.bytes_len());
-        let at = within.len() - inner_len - 1;
-        assert_eq!(usize::from(within[at]), inner_len);
-        within[at] += 3;
-        within.extend([0x7a, 1, 9]);
-        for newer in [newer, within] {
+        let at = nested.len() - inner_len - 1;
+        assert_eq!(usize::from(nested[at]), inner_len);
+        nested[at] += 3;
+        nested.extend([0x7a, 1, 9]);
+        for newer in [newer, nested] {
             let error = apply(newer.clone().into()).expect_err("it stops");
-            assert!(error.what.contains("software is older") && crate::error::is_corrupt(&error), "{error}");
+            assert!(
+                error.context.contains("software is older") && crate::error::is_corrupt(&error),
+                "{error}"
+            );
             // A node that gets it from a client proposes what it knows of it.
             let proposed = Command::decode_from(newer.into()).expect("a decoder passes over it");
             assert_eq!(proposed, known);

@@ -17,64 +17,64 @@ use bytes::Bytes;
 use flotilla_types::EngineError;
 use rocksdb::{DB, LiveFile, properties};
 
-use crate::rocks::rocks_engine;
+use crate::rocks::rocks_error_context;
 
 /// How often to look whether earlier readers have ended, and how long to wait in between. Most take a few milliseconds.
-const LOOKS: usize = 50;
-const PAUSE: Duration = Duration::from_millis(10);
+const READER_POLLS_MAX: usize = 50;
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Drops the tables within `ranges`, and says about how many bytes they had. `flush` makes all that was written durable.
-pub(crate) fn discard(
+pub(crate) fn delete_ssts_in_ranges(
     db: &DB,
     ranges: &[(Bytes, Bytes)],
     flush: impl FnOnce() -> Result<(), EngineError>,
 ) -> Result<u64, EngineError> {
-    let failed = rocks_engine("drop tables");
+    let failed = rocks_error_context("drop tables");
     let files = db.live_files().map_err(&failed)?;
-    let dead: Vec<_> = ranges.iter().filter_map(|(start, end)| within(&files, start, end)).collect();
-    if dead.is_empty() {
+    let garbage: Vec<_> = ranges.iter().filter_map(|(start, end)| ssts_within(&files, start, end)).collect();
+    if garbage.is_empty() {
         return Ok(0);
     }
     flush()?;
-    if !earlier_readers_end(db).map_err(&failed)? {
+    if !wait_for_older_snapshots(db).map_err(&failed)? {
         return Ok(0);
     }
-    for tables in &dead {
-        db.delete_file_in_range(tables.first, tables.last).map_err(&failed)?;
+    for span in &garbage {
+        db.delete_file_in_range(span.first, span.last).map_err(&failed)?;
     }
-    Ok(dead.iter().map(|tables| tables.bytes).sum())
+    Ok(garbage.iter().map(|span| span.bytes).sum())
 }
 
 /// Tables without a key before `first` or after `last`: RocksDB counts both as within.
-struct Tables<'a> {
+struct SstSpan<'a> {
     first: &'a [u8],
     last: &'a [u8],
     bytes: u64,
 }
 
 /// Those with `start <= key < end`, but for level zero, where RocksDB drops nothing.
-fn within<'a>(files: &'a [LiveFile], start: &'a [u8], end: &[u8]) -> Option<Tables<'a>> {
-    let one = |file: &'a LiveFile| {
+fn ssts_within<'a>(files: &'a [LiveFile], start: &'a [u8], end: &[u8]) -> Option<SstSpan<'a>> {
+    let if_within = |file: &'a LiveFile| {
         let (first, last) = (file.start_key.as_deref()?, file.end_key.as_deref()?);
         (file.level > 0 && start <= first && last < end).then_some((last, file))
     };
-    let all: Vec<_> = files.iter().filter_map(one).collect();
-    Some(Tables {
+    let contained: Vec<_> = files.iter().filter_map(if_within).collect();
+    Some(SstSpan {
         first: start,
-        last: all.iter().map(|(last, _)| *last).max()?,
-        bytes: all.iter().map(|(_, file)| file.size as u64).sum(),
+        last: contained.iter().map(|(last, _)| *last).max()?,
+        bytes: contained.iter().map(|(_, file)| file.size as u64).sum(),
     })
 }
 
 /// Waits a little for whoever does not see all that is written now.
-fn earlier_readers_end(db: &DB) -> Result<bool, rocksdb::Error> {
+fn wait_for_older_snapshots(db: &DB) -> Result<bool, rocksdb::Error> {
     let now = db.latest_sequence_number();
-    for _ in 0..LOOKS {
+    for _ in 0..READER_POLLS_MAX {
         let oldest = db.property_int_value("rocksdb.oldest-snapshot-sequence")?;
         if oldest >= Some(now) || db.property_int_value(properties::NUM_SNAPSHOTS)? == Some(0) {
             return Ok(true);
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(READER_POLL_INTERVAL);
     }
     Ok(false)
 }
@@ -88,42 +88,43 @@ mod tests {
     use super::*;
     use crate::log::sideload::SideloadDir;
     use crate::state::engine::{DataEngine, EngineHints};
-    use crate::state::memory::SharedMemory;
-    use crate::state::rocks::RocksData;
+    use crate::state::memory::SharedResources;
+    use crate::state::rocks::RocksDataEngine;
 
-    const DEAD: [(Bytes, Bytes); 1] = [(Bytes::from_static(b"c"), Bytes::from_static(b"i"))];
+    const GARBAGE_RANGES: [(Bytes, Bytes); 1] = [(Bytes::from_static(b"c"), Bytes::from_static(b"i"))];
 
-    fn open(dir: &Path) -> RocksData {
-        RocksData::open(dir, &SharedMemory::new(1 << 20, 64 << 20), &SideloadDir::default()).expect("open")
+    fn open(dir: &Path) -> RocksDataEngine {
+        RocksDataEngine::open(dir, &SharedResources::new(1 << 20, 64 << 20), &SideloadDir::default())
+            .expect("open")
     }
 
     /// A table that reaches into the range, two within, and one that ends with the first key behind it.
-    fn filled(dir: &Path) -> RocksData {
+    fn open_with_ssts(dir: &Path) -> RocksDataEngine {
         let data = open(dir);
         for keys in [["b", "c"], ["d", "e"], ["f", "g"], ["h", "i"]] {
-            let table = data.build_sst(&keys.map(|key| (key.into(), "row".into()))).expect("a table");
-            data.ingest_sst(&table, Bytes::new(), b"").expect("taken");
+            let sst = data.build_sst(&keys.map(|key| (key.into(), "row".into()))).expect("a table");
+            data.ingest_sst(&sst, Bytes::new(), b"").expect("taken");
         }
         data.prepare_snapshot();
         data
     }
 
-    fn put(data: &RocksData, key: &'static str) {
+    fn put(data: &RocksDataEngine, key: &'static str) {
         let mut batch = WriteBatch::default();
         batch.put(key, "row");
         data.write(batch).expect("write");
     }
 
-    fn keys(rows: &dyn Reader) -> String {
-        rows.scan(b"", b"").map(|row| char::from(row.expect("a row").0[0])).collect()
+    fn keys(reader: &dyn Reader) -> String {
+        reader.scan(b"", b"").map(|pair| char::from(pair.expect("a row").0[0])).collect()
     }
 
     #[test]
-    fn a_crash_finds_tables_gone_only_with_what_was_written_before() {
+    fn earlier_writes_are_flushed_before_ssts_are_deleted() {
         let [dir, crashed] = [(); 2].map(|()| tempfile::tempdir().expect("temporary directory"));
-        let data = filled(dir.path());
+        let data = open_with_ssts(dir.path());
         put(&data, "z");
-        data.delete_files_in_ranges(&DEAD).expect("discard");
+        data.delete_files_in_ranges(&GARBAGE_RANGES).expect("discard");
         for file in std::fs::read_dir(dir.path()).expect("list").flatten() {
             // What RocksDB removes meanwhile it does not need.
             if let Err(error) = std::fs::copy(file.path(), crashed.path().join(file.file_name())) {
@@ -134,18 +135,18 @@ mod tests {
     }
 
     #[test]
-    fn earlier_readers_and_checkpoints_keep_their_rows() {
+    fn older_read_snapshots_and_checkpoints_keep_their_data() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let data = filled(&dir.path().join("db"));
+        let data = open_with_ssts(&dir.path().join("db"));
         put(&data, "y");
         data.checkpoint(&dir.path().join("checkpoint")).expect("checkpoint");
         let earlier = data.snapshot();
         put(&data, "z");
         let later = data.snapshot();
-        data.delete_files_in_ranges(&DEAD).expect("discard");
+        data.delete_files_in_ranges(&GARBAGE_RANGES).expect("discard");
         assert_eq!(keys(&*earlier), "bcdefghiy");
         drop(earlier);
-        data.delete_files_in_ranges(&DEAD).expect("discard");
+        data.delete_files_in_ranges(&GARBAGE_RANGES).expect("discard");
         assert_eq!(keys(&*later), "bchiyz", "who knows that they are garbage is not waited for");
         assert_eq!(keys(&*open(&dir.path().join("checkpoint")).snapshot()), "bcdefghiy");
     }

@@ -11,18 +11,18 @@ use super::engine::DataEngine;
 use crate::blocking::blocking;
 use crate::disk::Disk;
 use crate::error::StoreError;
-use crate::files::{Files, OpenMode, sync_name, write_durably};
-use crate::log::record::{seal, unseal};
+use crate::files::{FileSystem, OpenMode, sync_parent_dir, write_durably};
+use crate::log::record::{decode_record, encode_record};
 
 const CURRENT: &str = "CURRENT";
 /// How the names of unfinished or removed things start.
-pub(crate) const TEMPORARY: &str = "tmp-";
+pub(crate) const TEMP_PREFIX: &str = "tmp-";
 /// Numbers them, for the whole process: a replica that is opened again must not use a name whose last user is about to remove it.
-static TEMPORARY_NEXT: AtomicU64 = AtomicU64::new(0);
+static NEXT_TEMP_ID: AtomicU64 = AtomicU64::new(0);
 
 /// The name of the live database, in the file `CURRENT`.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Current {
+struct CurrentRecord {
     #[prost(uint64, tag = "1")]
     db: u64,
 }
@@ -31,43 +31,43 @@ struct Current {
 pub(crate) struct DirGuard {
     path: PathBuf,
     disk: Arc<dyn Disk>,
-    doomed: AtomicBool,
+    remove_on_drop: AtomicBool,
 }
 
 impl std::fmt::Debug for DirGuard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DirGuard").field("path", &self.path).field("doomed", &self.doomed).finish()
+        f.debug_struct("DirGuard").field("path", &self.path).field("doomed", &self.remove_on_drop).finish()
     }
 }
 
 impl DirGuard {
     pub fn new(path: PathBuf, disk: Arc<dyn Disk>) -> Self {
-        Self { path, disk, doomed: AtomicBool::new(false) }
+        Self { path, disk, remove_on_drop: AtomicBool::new(false) }
     }
 
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    pub fn files(&self) -> &dyn Files {
+    pub fn files(&self) -> &dyn FileSystem {
         self.disk.files()
     }
 
-    pub fn doom(&self) {
-        self.doomed.store(true, Ordering::Release);
+    pub fn mark_for_removal(&self) {
+        self.remove_on_drop.store(true, Ordering::Release);
     }
 
     /// The directory stays, or has another name now.
-    pub fn spare(&self) {
-        self.doomed.store(false, Ordering::Release);
+    pub fn keep(&self) {
+        self.remove_on_drop.store(false, Ordering::Release);
     }
 }
 
 impl Drop for DirGuard {
     fn drop(&mut self) {
         // The last user may be any task, and this waits for the disk.
-        if self.doomed.load(Ordering::Acquire)
-            && let Err(error) = blocking(|| remove(self.disk.files(), &self.path))
+        if self.remove_on_drop.load(Ordering::Acquire)
+            && let Err(error) = blocking(|| remove_dir_atomically(self.disk.files(), &self.path))
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove a directory, the next start will");
@@ -77,19 +77,19 @@ impl Drop for DirGuard {
 
 /// Removes a directory so that a crash leaves all of it or something that is known to be rubbish. Its new name is synced
 /// before anything in it goes, and with it what took its place: else a power cut could bring back the old name, empty.
-pub(crate) fn remove(files: &dyn Files, path: &Path) -> io::Result<()> {
+pub(crate) fn remove_dir_atomically(files: &dyn FileSystem, path: &Path) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    if name.starts_with(TEMPORARY) {
+    if name.starts_with(TEMP_PREFIX) {
         return files.remove_dir_all(path);
     }
-    let rubbish = path.with_file_name(format!("{TEMPORARY}gone-{name}"));
-    files.rename(path, &rubbish)?;
-    sync_name(files, &rubbish)?;
-    files.remove_dir_all(&rubbish)
+    let temp_path = path.with_file_name(format!("{TEMP_PREFIX}gone-{name}"));
+    files.rename(path, &temp_path)?;
+    sync_parent_dir(files, &temp_path)?;
+    files.remove_dir_all(&temp_path)
 }
 
 /// An open data database. Fields drop in order: the engine closes before its directory goes.
-pub(crate) struct Db {
+pub(crate) struct DataDb {
     pub engine: Arc<dyn DataEngine>,
     pub guard: DirGuard,
 }
@@ -104,20 +104,20 @@ pub(crate) struct ReplicaDir {
 
 impl ReplicaDir {
     /// Opens the directory, or makes it with an empty database.
-    pub fn open(path: PathBuf, disk: Arc<dyn Disk>) -> Result<(Self, Db), StoreError> {
+    pub fn open(path: PathBuf, disk: Arc<dyn Disk>) -> Result<(Self, DataDb), StoreError> {
         let failed = |what: &str| {
             let what = format!("{what} {}", path.display());
             move |source| StoreError::io(what, source)
         };
         let files = disk.files();
         files.create_dir_all(&path).map_err(failed("create"))?;
-        sync_name(files, &path).map_err(failed("sync"))?;
+        sync_parent_dir(files, &path).map_err(failed("sync"))?;
         let current =
-            read_current(files, &path).map_err(|error| StoreError::stored(path.display(), error))?;
+            read_current(files, &path).map_err(|error| StoreError::from_io(path.display(), error))?;
         let dir = Self { path: path.clone(), disk: disk.clone(), current: current.unwrap_or(0).into() };
         // A process that died before it could sync `CURRENT` leaves one that a power cut takes back, and the old database goes on its word.
         files.sync_dir(&path).map_err(failed("sync"))?;
-        dir.remove_rubbish().map_err(failed("clean"))?;
+        dir.remove_leftovers().map_err(failed("clean"))?;
         let db = match current {
             Some(number) if !files.is_dir(&dir.db_path(number)) => {
                 return Err(StoreError::corrupt(path.display(), format!("db-{number} is missing")));
@@ -125,7 +125,7 @@ impl ReplicaDir {
             Some(number) => dir.open_db(number)?,
             None => {
                 let db = dir.open_db(1)?;
-                dir.switch(1).map_err(failed("write CURRENT in"))?;
+                dir.write_current(1).map_err(failed("write CURRENT in"))?;
                 db
             }
         };
@@ -133,7 +133,7 @@ impl ReplicaDir {
     }
 
     /// Whether there is a live database at `path`.
-    pub fn exists(files: &dyn Files, path: &Path) -> bool {
+    pub fn exists(files: &dyn FileSystem, path: &Path) -> bool {
         files.is_file(&path.join(CURRENT))
     }
 
@@ -145,7 +145,7 @@ impl ReplicaDir {
         &self.disk
     }
 
-    fn files(&self) -> &dyn Files {
+    fn files(&self) -> &dyn FileSystem {
         self.disk.files()
     }
 
@@ -158,19 +158,20 @@ impl ReplicaDir {
         self.path.join(format!("db-{number}"))
     }
 
-    fn open_db(&self, number: u64) -> Result<Db, StoreError> {
+    fn open_db(&self, number: u64) -> Result<DataDb, StoreError> {
         let path = self.db_path(number);
-        let engine = self.disk.open_data(&path).map_err(|error| StoreError::engine(path.display(), error))?;
-        Ok(Db { engine, guard: self.guard(path) })
+        let engine =
+            self.disk.open_data(&path).map_err(|error| StoreError::from_engine(path.display(), error))?;
+        Ok(DataDb { engine, guard: self.guard(path) })
     }
 
     /// A path for something that is not finished. Rubbish after a crash.
-    pub fn temporary(&self) -> PathBuf {
-        self.path.join(format!("{TEMPORARY}{}", TEMPORARY_NEXT.fetch_add(1, Ordering::Relaxed)))
+    pub fn temp_path(&self) -> PathBuf {
+        self.path.join(format!("{TEMP_PREFIX}{}", NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed)))
     }
 
     /// Opens a copy of the database in `from` as the next database. Not live until [`ReplicaDir::make_live`].
-    pub fn adopt(&self, from: &Path) -> Result<Db, StoreError> {
+    pub fn open_copy(&self, from: &Path) -> Result<DataDb, StoreError> {
         let number = self.current.load(Ordering::Acquire) + 1;
         let path = self.db_path(number);
         let failed =
@@ -182,26 +183,26 @@ impl ReplicaDir {
         self.open_db(number)
     }
 
-    /// Makes the database that [`ReplicaDir::adopt`] opened the live one, durably.
+    /// Makes the database that [`ReplicaDir::open_copy`] opened the live one, durably.
     pub fn make_live(&self) -> Result<(), StoreError> {
         let number = self.current.load(Ordering::Acquire) + 1;
-        self.switch(number)
+        self.write_current(number)
             .map_err(|source| StoreError::io(format!("write CURRENT in {}", self.path.display()), source))
     }
 
-    fn switch(&self, number: u64) -> io::Result<()> {
-        let sealed = seal(CURRENT.as_bytes(), &Current { db: number });
-        write_durably(self.files(), &self.path.join(CURRENT), &sealed)?;
+    fn write_current(&self, number: u64) -> io::Result<()> {
+        let encoded = encode_record(CURRENT.as_bytes(), &CurrentRecord { db: number });
+        write_durably(self.files(), &self.path.join(CURRENT), &encoded)?;
         self.current.store(number, Ordering::Release);
         Ok(())
     }
 
     /// Removes what a crash left: databases that are not live, and everything unfinished.
-    fn remove_rubbish(&self) -> io::Result<()> {
+    fn remove_leftovers(&self) -> io::Result<()> {
         let live = format!("db-{}", self.current.load(Ordering::Acquire));
         for entry in self.files().list(&self.path)? {
             let name = entry.name;
-            if name.starts_with(TEMPORARY) || (name.starts_with("db-") && name != live) {
+            if name.starts_with(TEMP_PREFIX) || (name.starts_with("db-") && name != live) {
                 self.files().remove_dir_all(&self.path.join(name))?;
             }
         }
@@ -209,25 +210,25 @@ impl ReplicaDir {
     }
 }
 
-fn read_current(files: &dyn Files, path: &Path) -> io::Result<Option<u64>> {
+fn read_current(files: &dyn FileSystem, path: &Path) -> io::Result<Option<u64>> {
     match files.read(&path.join(CURRENT)) {
-        Ok(bytes) => Ok(Some(unseal::<Current>(CURRENT.as_bytes(), &Bytes::from(bytes))?.db)),
+        Ok(bytes) => Ok(Some(decode_record::<CurrentRecord>(CURRENT.as_bytes(), &Bytes::from(bytes))?.db)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
 /// Copies a database that nobody writes. Table files never change, so they are linked; the rest is copied.
-pub(crate) fn copy_database(files: &dyn Files, from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn copy_database(files: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
     files.create_dir(to)?;
     for entry in files.list(from)? {
         let (source, target) = (from.join(&entry.name), to.join(&entry.name));
-        let table = source.extension().is_some_and(|extension| extension == "sst");
-        if !(table && files.hard_link(&source, &target).is_ok()) {
+        let is_sst = source.extension().is_some_and(|extension| extension == "sst");
+        if !(is_sst && files.hard_link(&source, &target).is_ok()) {
             files.copy(&source, &target)?;
             files.open(&target, OpenMode::Read)?.sync()?;
         }
     }
     files.sync_dir(to)?;
-    sync_name(files, to)
+    sync_parent_dir(files, to)
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use flotilla_types::engine::{Row, Rows};
+use flotilla_types::engine::{KvPair, KvPairs};
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch};
 use prost::Message;
 
@@ -20,9 +20,9 @@ pub trait DataEngine: EngineHints {
 
     /// Encodes pairs, in ascending key order, as an SST that any replica can
     /// [ingest](DataEngine::ingest_sst).
-    fn build_sst(&self, rows: &[Row]) -> Result<Bytes, EngineError> {
-        let rows = rows.iter().map(|(key, value)| PlainRow { key: key.clone(), value: value.clone() });
-        Ok(PlainTable { rows: rows.collect() }.encode_to_vec().into())
+    fn build_sst(&self, pairs: &[KvPair]) -> Result<Bytes, EngineError> {
+        let pairs = pairs.iter().map(|(key, value)| PlainPair { key: key.clone(), value: value.clone() });
+        Ok(PlainSst { pairs: pairs.collect() }.encode_to_vec().into())
     }
 
     /// Adds the pairs of an SST. All keys start with `prefix`, and none was ever written to this database.
@@ -30,22 +30,22 @@ pub trait DataEngine: EngineHints {
     /// The log may hold the same file under `log_key`. After a crash the pairs may be present although
     /// earlier writes are lost. The first read of a key under `prefix` may block on the disk.
     fn ingest_sst(&self, sst: &Bytes, _prefix: Bytes, _log_key: &[u8]) -> Result<(), EngineError> {
-        let sst = PlainTable::decode(sst.clone());
+        let sst = PlainSst::decode(sst.clone());
         let sst = sst.map_err(|error| EngineError::new("read a table from the log", error))?;
         let mut batch = WriteBatch::default();
-        sst.rows.into_iter().for_each(|row| batch.put(row.key, row.value));
+        sst.pairs.into_iter().for_each(|pair| batch.put(pair.key, pair.value));
         self.write(batch)
     }
 
     /// Returns the approximate size on disk. May block on the disk.
-    fn bytes(&self) -> u64;
+    fn size_bytes(&self) -> u64;
 }
 
 /// Performance hooks of a [`DataEngine`]. Every default is correct, so `impl EngineHints for E {}` will do.
 pub trait EngineHints: Engine {
     /// Returns a reader of the latest writes, without the cost of a snapshot. The caller must be the writer,
     /// or keep the writer out while it reads.
-    fn latest(&self) -> Box<dyn Reader + '_> {
+    fn latest_reader(&self) -> Box<dyn Reader + '_> {
         self.snapshot()
     }
 
@@ -77,18 +77,18 @@ pub trait EngineHints: Engine {
     }
 
     /// Compacts fully deleted `ranges` in the background if that frees enough space, and then calls `freed`.
-    fn compact_deleted(&self, _ranges: Vec<(Bytes, Bytes)>, _freed: Box<dyn Fn() + Send>) {}
+    fn compact_deleted(&self, _ranges: Vec<(Bytes, Bytes)>, _on_freed: Box<dyn Fn() + Send>) {}
 }
 
 /// A table of an engine that has no form of its own for it.
 #[derive(Clone, PartialEq, prost::Message)]
-struct PlainTable {
+struct PlainSst {
     #[prost(message, repeated, tag = "1")]
-    rows: Vec<PlainRow>,
+    pairs: Vec<PlainPair>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct PlainRow {
+struct PlainPair {
     #[prost(bytes = "bytes", tag = "1")]
     key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
@@ -96,48 +96,48 @@ struct PlainRow {
 }
 
 /// Stands where the database of a closed replica was.
-pub(crate) struct Closed;
+pub(crate) struct ClosedEngine;
 
-pub(crate) fn closed() -> EngineError {
+pub(crate) fn closed_error() -> EngineError {
     EngineError::new("use a replica", "it is closed")
 }
 
-impl Reader for Closed {
+impl Reader for ClosedEngine {
     fn get(&self, _: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Err(closed())
+        Err(closed_error())
     }
 
-    fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> Rows<'a> {
-        Box::new(std::iter::once(Err(closed())))
+    fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> KvPairs<'a> {
+        Box::new(std::iter::once(Err(closed_error())))
     }
 }
 
-impl Engine for Closed {
+impl Engine for ClosedEngine {
     fn snapshot(&self) -> Box<dyn Reader + '_> {
         Box::new(Self)
     }
 
     fn write(&self, _: WriteBatch) -> Result<(), EngineError> {
-        Err(closed())
+        Err(closed_error())
     }
 }
 
-impl EngineHints for Closed {}
+impl EngineHints for ClosedEngine {}
 
-impl DataEngine for Closed {
+impl DataEngine for ClosedEngine {
     fn flush(&self) -> Result<(), EngineError> {
-        Err(closed())
+        Err(closed_error())
     }
 
     fn checkpoint(&self, _: &Path) -> Result<(), EngineError> {
-        Err(closed())
+        Err(closed_error())
     }
 
-    fn build_sst(&self, _: &[Row]) -> Result<Bytes, EngineError> {
-        Err(closed())
+    fn build_sst(&self, _: &[KvPair]) -> Result<Bytes, EngineError> {
+        Err(closed_error())
     }
 
-    fn bytes(&self) -> u64 {
+    fn size_bytes(&self) -> u64 {
         0
     }
 }

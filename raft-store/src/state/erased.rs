@@ -11,9 +11,9 @@ use flotilla_types::{EngineError, StateMachine};
 use tokio_util::sync::CancellationToken;
 
 use super::apply::ApplyBatch;
-use super::dir::{Db, ReplicaDir};
+use super::dir::{DataDb, ReplicaDir};
 use super::snapshot::{SnapshotHandle, StoredSnapshot};
-use super::view::{Applied, Replica};
+use super::view::{AppliedPosition, Replica};
 use crate::ids::ReplicaId;
 use crate::raft_types::SnapshotMeta;
 
@@ -24,9 +24,9 @@ pub(crate) trait ErasedReplica: Send + Sync {
     fn dir(&self) -> &ReplicaDir;
 
     /// The live data database.
-    fn db(&self) -> Arc<Db>;
+    fn db(&self) -> Arc<DataDb>;
 
-    fn applied(&self) -> Applied;
+    fn applied(&self) -> AppliedPosition;
 
     /// The index after the last applied entry.
     fn applied_next(&self) -> u64;
@@ -52,11 +52,11 @@ impl<M: StateMachine> ErasedReplica for Replica<M> {
         &self.dir
     }
 
-    fn db(&self) -> Arc<Db> {
+    fn db(&self) -> Arc<DataDb> {
         self.view.read().db.clone()
     }
 
-    fn applied(&self) -> Applied {
+    fn applied(&self) -> AppliedPosition {
         self.view.read().applied.clone()
     }
 

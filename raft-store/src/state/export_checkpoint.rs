@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use flotilla_types::{EngineError, Reader, StateMachine};
 
-use super::dir::Db;
-use super::view::{Applied, MachineRows, Replica};
+use super::dir::DataDb;
+use super::view::{AppliedPosition, Replica, StateMachineReader};
 use crate::blocking::blocking;
 use crate::error::StoreError;
 use crate::group::Group;
@@ -19,8 +19,8 @@ use crate::ids::ReplicaId;
 pub struct ExportCheckpoint<M: StateMachine> {
     replica: ReplicaId,
     machine: Arc<M>,
-    db: Db,
-    applied: Applied,
+    db: DataDb,
+    applied: AppliedPosition,
 }
 
 impl<M: StateMachine> std::fmt::Debug for ExportCheckpoint<M> {
@@ -50,37 +50,37 @@ impl<M: StateMachine> ExportCheckpoint<M> {
 
     /// Calls `read` with the machine and its rows.
     pub fn read<T>(&self, read: impl FnOnce(&M, &dyn Reader) -> T) -> T {
-        let rows = MachineRows(self.db.engine.snapshot());
-        read(&self.machine, &rows)
+        let reader = StateMachineReader(self.db.engine.snapshot());
+        read(&self.machine, &reader)
     }
 }
 
 impl<M: StateMachine> Group<M> {
     /// Pins some moment between the call and its return, while applies go on.
-    pub fn pin(&self) -> Result<ExportCheckpoint<M>, StoreError> {
+    pub fn export_checkpoint(&self) -> Result<ExportCheckpoint<M>, StoreError> {
         let replica = &self.inner.replica;
-        blocking(|| replica.pin())
-            .map_err(|error| StoreError::engine(format!("pin of {}", replica.id), error))
+        blocking(|| replica.export_checkpoint())
+            .map_err(|error| StoreError::from_engine(format!("pin of {}", replica.id), error))
     }
 }
 
 impl<M: StateMachine> Replica<M> {
-    fn pin(&self) -> Result<ExportCheckpoint<M>, EngineError> {
+    fn export_checkpoint(&self) -> Result<ExportCheckpoint<M>, EngineError> {
         let live = self.view.read().db.clone();
-        let path = self.dir.temporary();
+        let path = self.dir.temp_path();
         let guard = self.dir.guard(path.clone());
-        guard.doom();
+        guard.mark_for_removal();
         live.engine.checkpoint(&path)?;
         let engine = self.dir.disk().open_data_read_only(&path)?;
         // The checkpoint itself knows which moment it is of.
         let (applied, machine) = {
-            let rows = MachineRows(engine.snapshot());
-            (Applied::read(&*rows.0)?, M::open(&self.options, &rows)?)
+            let reader = StateMachineReader(engine.snapshot());
+            (AppliedPosition::read(&*reader.0)?, M::open(&self.options, &reader)?)
         };
         Ok(ExportCheckpoint {
             replica: self.id,
             machine: Arc::new(machine),
-            db: Db { engine, guard },
+            db: DataDb { engine, guard },
             applied,
         })
     }

@@ -20,37 +20,37 @@ use parking_lot::Mutex;
 use rocksdb::{DB, IngestExternalFileOptions};
 
 use super::manual_compaction::ManualCompactor;
-use super::view::Failure;
-use crate::rocks::rocks_engine;
+use super::view::StorageFailure;
+use crate::rocks::rocks_error_context;
 
 /// How their names begin, in the database's directory.
-const NAME: &str = "incoming";
+const FILE_PREFIX: &str = "incoming";
 /// So many are handed over together...
-const BATCH: usize = 8;
+const INGEST_BATCH_SSTS: usize = 8;
 /// ... and with so many, whoever brings another one waits for it.
-const WAITING_MAX: usize = 4 * BATCH;
+const QUEUED_SSTS_MAX: usize = 4 * INGEST_BATCH_SSTS;
 
 /// The tables that a database was given and RocksDB does not have yet.
 pub(crate) struct IngestQueue {
     db: Arc<DB>,
-    reclaimer: Arc<ManualCompactor>,
-    state: Mutex<State>,
+    compactor: Arc<ManualCompactor>,
+    state: Mutex<QueueState>,
     /// Held by whoever hands tables over.
-    ingesting: Mutex<()>,
+    ingest_lock: Mutex<()>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Default)]
-struct State {
+struct QueueState {
     /// Oldest first. One stays here until RocksDB has it.
-    tables: Vec<Table>,
+    ssts: Vec<QueuedSst>,
     /// How many there have been.
-    count: u64,
+    last_id: u64,
     /// Why some did not arrive. None is handed over then.
-    failure: Option<Failure>,
+    failure: Option<StorageFailure>,
 }
 
-struct Table {
+struct QueuedSst {
     path: PathBuf,
     /// What all its keys begin with.
     prefix: Bytes,
@@ -58,56 +58,56 @@ struct Table {
 }
 
 impl IngestQueue {
-    pub fn new(db: Arc<DB>, reclaimer: Arc<ManualCompactor>) -> Arc<Self> {
-        let (state, ingesting, thread) = Default::default();
-        Arc::new(Self { db, reclaimer, state, ingesting, thread })
+    pub fn new(db: Arc<DB>, compactor: Arc<ManualCompactor>) -> Arc<Self> {
+        let (state, ingest_lock, thread) = Default::default();
+        Arc::new(Self { db, compactor, state, ingest_lock, thread })
     }
 
     /// Removes what a crash left in a database's directory: their entries are applied again.
-    pub fn clear(dir: &Path) -> io::Result<()> {
+    pub fn remove_leftovers(dir: &Path) -> io::Result<()> {
         for file in fs::read_dir(dir)? {
             let file = file?;
-            if file.file_name().to_string_lossy().starts_with(NAME) {
+            if file.file_name().to_string_lossy().starts_with(FILE_PREFIX) {
                 fs::remove_file(file.path())?;
             }
         }
         Ok(())
     }
 
-    /// Takes a table whose keys all begin with `prefix`. `link` gives the file that has it another name, if there is one.
+    /// Takes a table whose keys all begin with `prefix`. `hard_link` gives the file that has it another name, if there is one.
     pub fn add(
         self: &Arc<Self>,
-        table: &[u8],
+        sst: &[u8],
         prefix: Bytes,
-        link: impl FnOnce(&Path) -> bool,
+        hard_link: impl FnOnce(&Path) -> bool,
     ) -> Result<(), EngineError> {
         let path = {
             let mut state = self.state.lock();
-            state.sound()?;
-            state.count += 1;
-            self.db.path().join(format!("{NAME}-{}", state.count))
+            state.check_healthy()?;
+            state.last_id += 1;
+            self.db.path().join(format!("{FILE_PREFIX}-{}", state.last_id))
         };
-        if !link(&path) {
-            fs::write(&path, table).map_err(|error| EngineError::new("take over a table", error))?;
+        if !hard_link(&path) {
+            fs::write(&path, sst).map_err(|error| EngineError::new("take over a table", error))?;
         }
-        let waiting = {
+        let queued = {
             let mut state = self.state.lock();
-            state.tables.push(Table { path, prefix, bytes: table.len() as u64 });
-            state.tables.len()
+            state.ssts.push(QueuedSst { path, prefix, bytes: sst.len() as u64 });
+            state.ssts.len()
         };
-        if waiting >= WAITING_MAX || waiting >= BATCH && self.start().is_err() {
+        if queued >= QUEUED_SSTS_MAX || queued >= INGEST_BATCH_SSTS && self.spawn_ingest().is_err() {
             return self.ingest();
         }
         Ok(())
     }
 
     /// Lets a thread hand over what waits, unless one is at it.
-    fn start(self: &Arc<Self>) -> io::Result<()> {
+    fn spawn_ingest(self: &Arc<Self>) -> io::Result<()> {
         let mut thread = self.thread.lock();
         if thread.as_ref().is_none_or(JoinHandle::is_finished) {
-            let incoming = self.clone();
+            let queue = self.clone();
             // What fails is kept, and the next write says it.
-            let ingest = move || drop(incoming.ingest());
+            let ingest = move || drop(queue.ingest());
             *thread = Some(std::thread::Builder::new().name("flotilla-tables".to_owned()).spawn(ingest)?);
         }
         Ok(())
@@ -115,11 +115,11 @@ impl IngestQueue {
 
     /// Returns when RocksDB has all that were added before the call.
     pub fn ingest(&self) -> Result<(), EngineError> {
-        let _ingesting = self.ingesting.lock();
+        let _ingesting = self.ingest_lock.lock();
         let paths: Vec<_> = {
             let state = self.state.lock();
-            state.sound()?;
-            state.tables.iter().map(|table| table.path.clone()).collect()
+            state.check_healthy()?;
+            state.ssts.iter().map(|sst| sst.path.clone()).collect()
         };
         let count = paths.len();
         if count == 0 {
@@ -127,35 +127,35 @@ impl IngestQueue {
         }
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
-        let taken = self.db.ingest_external_file_opts(&options, paths);
-        taken.map_err(rocks_engine("take over a table")).inspect_err(|error| {
-            self.state.lock().failure = Some(Failure::of(error));
+        let ingested = self.db.ingest_external_file_opts(&options, paths);
+        ingested.map_err(rocks_error_context("take over a table")).inspect_err(|error| {
+            self.state.lock().failure = Some(StorageFailure::from_error(error));
         })?;
-        self.state.lock().tables.drain(..count);
+        self.state.lock().ssts.drain(..count);
         for _ in 0..count {
-            self.reclaimer.took_table();
+            self.compactor.on_sst_ingested();
         }
         Ok(())
     }
 
     /// Whether one that RocksDB may not have yet may have this key.
-    pub fn may_hold(&self, key: &[u8]) -> bool {
-        self.state.lock().tables.iter().any(|table| key.starts_with(&table.prefix))
+    pub fn may_contain(&self, key: &[u8]) -> bool {
+        self.state.lock().ssts.iter().any(|sst| key.starts_with(&sst.prefix))
     }
 
     /// Whether RocksDB has all of them.
     pub fn is_empty(&self) -> bool {
-        self.state.lock().tables.is_empty()
+        self.state.lock().ssts.is_empty()
     }
 
     /// How many bytes wait.
     pub fn bytes(&self) -> u64 {
-        self.state.lock().tables.iter().map(|table| table.bytes).sum()
+        self.state.lock().ssts.iter().map(|sst| sst.bytes).sum()
     }
 
     /// Fails once a table could not be handed over: no row may follow it.
-    pub fn sound(&self) -> Result<(), EngineError> {
-        self.state.lock().sound()
+    pub fn check_healthy(&self) -> Result<(), EngineError> {
+        self.state.lock().check_healthy()
     }
 
     /// Waits until its thread has let go of the database.
@@ -166,9 +166,9 @@ impl IngestQueue {
     }
 }
 
-impl State {
-    fn sound(&self) -> Result<(), EngineError> {
-        self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.error("take over a table")))
+impl QueueState {
+    fn check_healthy(&self) -> Result<(), EngineError> {
+        self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.to_error("take over a table")))
     }
 }
 
@@ -179,58 +179,58 @@ mod tests {
     use super::*;
     use crate::log::sideload::SideloadDir;
     use crate::state::engine::{DataEngine, EngineHints};
-    use crate::state::memory::SharedMemory;
-    use crate::state::rocks::RocksData;
+    use crate::state::memory::SharedResources;
+    use crate::state::rocks::RocksDataEngine;
 
-    fn memory() -> SharedMemory {
-        SharedMemory::new(1 << 20, 4 << 20)
+    fn memory() -> SharedResources {
+        SharedResources::new(1 << 20, 4 << 20)
     }
 
-    fn open(dir: &Path) -> RocksData {
-        RocksData::open(dir, &memory(), &SideloadDir::default()).expect("open")
+    fn open(dir: &Path) -> RocksDataEngine {
+        RocksDataEngine::open(dir, &memory(), &SideloadDir::default()).expect("open")
     }
 
-    fn take(data: &RocksData, key: &str) {
-        let table = data.build_sst(&[(key.to_owned().into(), "bulk".into())]).expect("a table");
-        data.ingest_sst(&table, key[..1].to_owned().into(), b"").expect("taken");
+    fn ingest_one(data: &RocksDataEngine, key: &str) {
+        let sst = data.build_sst(&[(key.to_owned().into(), "bulk".into())]).expect("a table");
+        data.ingest_sst(&sst, key[..1].to_owned().into(), b"").expect("taken");
     }
 
-    fn put(data: &RocksData, key: &'static str, value: impl Into<Bytes>) -> Result<(), EngineError> {
+    fn put(data: &RocksDataEngine, key: &'static str, value: impl Into<Bytes>) -> Result<(), EngineError> {
         let mut batch = WriteBatch::default();
         batch.put(key, value);
         data.write(batch)
     }
 
-    fn get(data: &RocksData, key: &str) -> Option<Bytes> {
-        data.latest().get(key.as_bytes()).expect("read")
+    fn get(data: &RocksDataEngine, key: &str) -> Option<Bytes> {
+        data.latest_reader().get(key.as_bytes()).expect("read")
     }
 
-    fn waiting(dir: &Path) -> usize {
+    fn queued(dir: &Path) -> usize {
         let files = fs::read_dir(dir).expect("list").flatten();
-        files.filter(|file| file.file_name().to_string_lossy().starts_with(NAME)).count()
+        files.filter(|file| file.file_name().to_string_lossy().starts_with(FILE_PREFIX)).count()
     }
 
     #[test]
-    fn tables_wait_until_somebody_needs_them() {
+    fn ssts_stay_queued_until_read() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let data = open(dir.path());
-        take(&data, "a1");
-        take(&data, "a2");
+        ingest_one(&data, "a1");
+        ingest_one(&data, "a2");
         put(&data, "a2", "later").expect("write");
-        assert_eq!((get(&data, "b"), waiting(dir.path())), (None, 2), "other rows are read without them");
-        assert_eq!((get(&data, "a1"), waiting(dir.path())), (Some("bulk".into()), 0));
-        take(&data, "a3");
+        assert_eq!((get(&data, "b"), queued(dir.path())), (None, 2), "other rows are read without them");
+        assert_eq!((get(&data, "a1"), queued(dir.path())), (Some("bulk".into()), 0));
+        ingest_one(&data, "a3");
         put(&data, "a3", "later").expect("write");
-        let rows = data.snapshot();
-        let values: Vec<_> = rows.scan(b"", b"").map(|row| row.expect("a row").1).collect();
+        let reader = data.snapshot();
+        let values: Vec<_> = reader.scan(b"", b"").map(|pair| pair.expect("a row").1).collect();
         assert_eq!(values, ["bulk", "later", "later"]);
     }
 
     #[test]
-    fn no_row_overtakes_a_table() {
+    fn queued_sst_is_ingested_before_later_writes() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let data = open(dir.path());
-        take(&data, "a1");
+        ingest_one(&data, "a1");
         // So much that it goes on by itself, and the second write waits for that.
         for key in ["x", "y"] {
             put(&data, key, vec![0; 4 << 20]).expect("write");
@@ -238,32 +238,33 @@ mod tests {
         let mut third = WriteBatch::default();
         third.put("z", vec![0; 4 << 20]);
         data.prepare_write(&third, &|| false);
-        let on_disk = RocksData::open_read_only(dir.path(), &memory()).expect("what a crash would leave");
+        let on_disk =
+            RocksDataEngine::open_read_only(dir.path(), &memory()).expect("what a crash would leave");
         assert_eq!(get(&on_disk, "a1"), Some("bulk".into()));
     }
 
     #[test]
-    fn few_wait_and_a_crash_leaves_none() {
+    fn queue_is_bounded_and_leftovers_are_removed() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        fs::write(dir.path().join(format!("{NAME}-99999")), "from before").expect("write");
+        fs::write(dir.path().join(format!("{FILE_PREFIX}-99999")), "from before").expect("write");
         let data = open(dir.path());
-        assert_eq!(waiting(dir.path()), 0);
-        for n in 0..3 * WAITING_MAX {
-            take(&data, &format!("a{n:03}"));
-            assert!(waiting(dir.path()) < WAITING_MAX);
+        assert_eq!(queued(dir.path()), 0);
+        for n in 0..3 * QUEUED_SSTS_MAX {
+            ingest_one(&data, &format!("a{n:03}"));
+            assert!(queued(dir.path()) < QUEUED_SSTS_MAX);
         }
         drop(data);
-        assert_eq!(waiting(dir.path()), 0);
-        assert_eq!(open(dir.path()).snapshot().scan(b"", b"").count(), 3 * WAITING_MAX);
+        assert_eq!(queued(dir.path()), 0);
+        assert_eq!(open(dir.path()).snapshot().scan(b"", b"").count(), 3 * QUEUED_SSTS_MAX);
     }
 
     #[test]
-    fn a_table_that_cannot_be_taken_over_stops_all_that_follows() {
+    fn failed_ingest_fails_all_later_writes() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let data = open(dir.path());
         data.ingest_sst(&vec![7; 1000].into(), "a".into(), b"").expect("nobody has looked at it");
         put(&data, "x", "later").expect("in memory");
-        assert!(data.latest().get(b"a1").is_err() && data.latest().get(b"a1").is_err());
+        assert!(data.latest_reader().get(b"a1").is_err() && data.latest_reader().get(b"a1").is_err());
         assert!(put(&data, "y", "later").is_err(), "also a write that would end in memory");
         assert!(data.flush().is_err());
         drop(data);

@@ -20,25 +20,25 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, Range};
 use rustix::process::{Resource, getrlimit};
 
-use super::memory::SharedMemory;
+use super::memory::SharedResources;
 
 /// Less than this is not worth a compaction: it waits until there is more.
-const WORTH_BYTES: u64 = 16 * 1024 * 1024;
+const RECLAIMABLE_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// Fewer tables than this since the last look are not worth another one.
-const TABLES_BETWEEN_LOOKS: usize = 64;
+const SSTS_BETWEEN_CHECKS: usize = 64;
 /// So many are looked at even if more keep arriving.
-const TABLES_AT_MOST: usize = 1024;
+const UNCHECKED_SSTS_MAX: usize = 1024;
 /// No more tables arrive if none came for so long.
-const QUIET: Duration = Duration::from_secs(1);
+const INGEST_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// So many small files side by side are made one: those of a shard of a gigabyte and a half that moved while nobody wrote, or while clients
 /// did. Merging costs each replica more than half the processor time that it spent on taking them, and clients feel it...
-const SMALL_FILES: RangeInclusive<usize> = 384..=1536;
+const SMALL_SST_THRESHOLD_RANGE: RangeInclusive<usize> = 384..=1536;
 /// ... so it is put off while those of all databases would take no more than this part of the files that the process may have open.
-const OPEN_FILES_PART: usize = 4;
+const OPEN_FILES_DIVISOR: usize = 4;
 /// What counts as small, in bytes. Merged ones have four times as many.
-const SMALL_BYTES: usize = 16 * 1024 * 1024;
+const SMALL_SST_BYTES: usize = 16 * 1024 * 1024;
 /// How long whoever waits for his turn may overlook that the database is closing.
-const TURN_PAUSE: Duration = Duration::from_millis(20);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Ranges = Vec<(Bytes, Bytes)>;
 
@@ -46,61 +46,62 @@ type Ranges = Vec<(Bytes, Bytes)>;
 pub(crate) struct ManualCompactor {
     db: Arc<DB>,
     /// Held by the one database of the node that is at it.
-    turn: Arc<Mutex<()>>,
+    compaction_lock: Arc<Mutex<()>>,
     /// How many databases the node has open.
-    databases: Arc<AtomicUsize>,
-    work: Mutex<Work>,
+    open_databases: Arc<AtomicUsize>,
+    work: Mutex<PendingWork>,
     /// Told when there are more ranges, and when the database is closing.
     changed: Condvar,
     closing: AtomicBool,
     /// How many tables came since somebody looked whether there are too many.
-    tables: AtomicUsize,
+    unchecked_ssts: AtomicUsize,
 }
 
 #[derive(Default)]
-struct Work {
+struct PendingWork {
     ranges: Ranges,
     /// How many bytes of them were dropped as whole tables: a snapshot may still hold those.
-    discarded_bytes: u64,
+    deleted_sst_bytes: u64,
     /// Called when space was given back; known from the first sweep on.
-    freed: Option<Box<dyn Fn() + Send>>,
+    on_freed: Option<Box<dyn Fn() + Send>>,
     /// Whether the thread will look at `ranges` and for tables again.
     running: bool,
     thread: Option<JoinHandle<()>>,
 }
 
 impl ManualCompactor {
-    pub fn new(db: Arc<DB>, shared: &SharedMemory) -> Arc<Self> {
-        let (turn, databases) = (shared.reclaiming.clone(), shared.open.clone());
+    pub fn new(db: Arc<DB>, shared: &SharedResources) -> Arc<Self> {
+        let (compaction_lock, open_databases) =
+            (shared.compaction_lock.clone(), shared.open_databases.clone());
         // The first table after a start makes it look for what was left before.
-        let tables = AtomicUsize::new(TABLES_BETWEEN_LOOKS - 1);
+        let unchecked_ssts = AtomicUsize::new(SSTS_BETWEEN_CHECKS - 1);
         let (work, changed, closing) = (Mutex::default(), Condvar::new(), AtomicBool::new(false));
-        Arc::new(Self { db, turn, databases, work, changed, closing, tables })
+        Arc::new(Self { db, compaction_lock, open_databases, work, changed, closing, unchecked_ssts })
     }
 
     /// A table was taken over. Merges such tables if there are many, and no more arrive.
-    pub fn took_table(self: &Arc<Self>) {
-        if (self.tables.fetch_add(1, Ordering::AcqRel) + 1).is_multiple_of(TABLES_BETWEEN_LOOKS) {
+    pub fn on_sst_ingested(self: &Arc<Self>) {
+        if (self.unchecked_ssts.fetch_add(1, Ordering::AcqRel) + 1).is_multiple_of(SSTS_BETWEEN_CHECKS) {
             self.start(self.work.lock());
         }
     }
 
     /// Tables of so many bytes were dropped from the ranges that are added next.
-    pub fn discarded(&self, bytes: u64) {
-        self.work.lock().discarded_bytes += bytes;
+    pub fn on_ssts_deleted(&self, bytes: u64) {
+        self.work.lock().deleted_sst_bytes += bytes;
     }
 
-    /// Takes ranges in which everything was deleted, and calls `freed` whenever space was given back.
-    pub fn add(self: &Arc<Self>, ranges: Vec<(Bytes, Bytes)>, freed: Box<dyn Fn() + Send>) {
+    /// Takes ranges in which everything was deleted, and calls `on_freed` whenever space was given back.
+    pub fn add_deleted_ranges(self: &Arc<Self>, ranges: Vec<(Bytes, Bytes)>, on_freed: Box<dyn Fn() + Send>) {
         let mut work = self.work.lock();
         work.ranges.extend(ranges);
-        work.freed = Some(freed);
-        if !work.ranges.is_empty() && self.is_worth(&mut work) {
+        work.on_freed = Some(on_freed);
+        if !work.ranges.is_empty() && self.is_worth_compacting(&mut work) {
             self.start(work);
         }
     }
 
-    fn start(self: &Arc<Self>, mut work: MutexGuard<'_, Work>) {
+    fn start(self: &Arc<Self>, mut work: MutexGuard<'_, PendingWork>) {
         self.changed.notify_all();
         if work.running || self.is_closing() {
             return;
@@ -108,8 +109,8 @@ impl ManualCompactor {
         if let Some(done) = work.thread.take() {
             let _ = done.join();
         }
-        let reclaimer = self.clone();
-        let run = move || reclaimer.run();
+        let compactor = self.clone();
+        let run = move || compactor.run();
         match std::thread::Builder::new().name("flotilla-space".to_owned()).spawn(run) {
             Ok(thread) => (work.running, work.thread) = (true, Some(thread)),
             Err(error) => tracing::warn!(%error, "no thread to give back space, the next sweep tries again"),
@@ -117,75 +118,75 @@ impl ManualCompactor {
     }
 
     fn run(&self) {
-        while let Some((ranges, scattered)) = self.next() {
-            let Some(turn) = self.await_turn() else { return };
+        while let Some((ranges, small_runs)) = self.next_ranges() {
+            let Some(guard) = self.acquire_compaction_lock() else { return };
             let ranges = ranges.iter().map(|range| (range, BottommostLevelCompaction::Skip));
-            let scattered = scattered.iter().map(|range| (range, BottommostLevelCompaction::Force));
-            for ((start, end), last_level) in ranges.chain(scattered) {
+            let small_runs = small_runs.iter().map(|range| (range, BottommostLevelCompaction::Force));
+            for ((start, end), bottommost) in ranges.chain(small_runs) {
                 if self.is_closing() {
                     return;
                 }
                 let mut options = CompactOptions::default();
                 options.set_exclusive_manual_compaction(false);
-                options.set_bottommost_level_compaction(last_level);
+                options.set_bottommost_level_compaction(bottommost);
                 self.db.compact_range_opt(Some(start), Some(end), &options);
             }
-            drop(turn);
-            if let Some(freed) = &self.work.lock().freed {
-                freed();
+            drop(guard);
+            if let Some(on_freed) = &self.work.lock().on_freed {
+                on_freed();
             }
         }
     }
 
     /// Ranges in which everything was deleted, and those that lie in many small files. None: there is too little, or the
     /// database is closing, and this thread ends.
-    fn next(&self) -> Option<(Ranges, Ranges)> {
+    fn next_ranges(&self) -> Option<(Ranges, Ranges)> {
         let mut work = self.work.lock();
-        let mut quiet = false;
+        let mut is_idle = false;
         while !self.is_closing() {
-            let tables = self.tables.load(Ordering::Acquire);
-            let many = tables >= TABLES_BETWEEN_LOOKS;
-            let scattered = if many && (quiet || tables >= TABLES_AT_MOST) {
-                self.tables.store(0, Ordering::Release);
-                let enough = small_files(self.databases.load(Ordering::Relaxed));
-                scattered(self.db.live_files().unwrap_or_default(), enough)
+            let unchecked_ssts = self.unchecked_ssts.load(Ordering::Acquire);
+            let is_check_due = unchecked_ssts >= SSTS_BETWEEN_CHECKS;
+            let small_runs = if is_check_due && (is_idle || unchecked_ssts >= UNCHECKED_SSTS_MAX) {
+                self.unchecked_ssts.store(0, Ordering::Release);
+                let threshold = small_sst_threshold(self.open_databases.load(Ordering::Relaxed));
+                small_sst_runs(self.db.live_files().unwrap_or_default(), threshold)
             } else {
                 Ranges::new()
             };
-            if self.is_worth(&mut work) {
-                work.discarded_bytes = 0;
-                return Some((std::mem::take(&mut work.ranges), scattered));
+            if self.is_worth_compacting(&mut work) {
+                work.deleted_sst_bytes = 0;
+                return Some((std::mem::take(&mut work.ranges), small_runs));
             }
-            if !scattered.is_empty() {
-                return Some((Ranges::new(), scattered));
+            if !small_runs.is_empty() {
+                return Some((Ranges::new(), small_runs));
             }
-            if !many || quiet {
+            if !is_check_due || is_idle {
                 break;
             }
-            let waited = self.changed.wait_for(&mut work, QUIET);
-            quiet = waited.timed_out() && self.tables.load(Ordering::Acquire) == tables;
+            let waited = self.changed.wait_for(&mut work, INGEST_IDLE_TIMEOUT);
+            is_idle = waited.timed_out() && self.unchecked_ssts.load(Ordering::Acquire) == unchecked_ssts;
         }
         work.running = false;
         None
     }
 
     /// None: the database is closing.
-    fn await_turn(&self) -> Option<MutexGuard<'_, ()>> {
+    fn acquire_compaction_lock(&self) -> Option<MutexGuard<'_, ()>> {
         while !self.is_closing() {
-            if let Some(turn) = self.turn.try_lock_for(TURN_PAUSE) {
-                return Some(turn);
+            if let Some(guard) = self.compaction_lock.try_lock_for(LOCK_POLL_INTERVAL) {
+                return Some(guard);
             }
         }
         None
     }
 
     /// Whether enough space can come back. Ranges that take none in tables are forgotten.
-    fn is_worth(&self, Work { ranges, discarded_bytes, .. }: &mut Work) -> bool {
-        let asked: Vec<_> = ranges.iter().map(|(start, end)| Range::new(start, end)).collect();
-        let sizes = self.db.get_approximate_sizes(&asked);
-        let mut each = sizes.iter();
-        ranges.retain(|_| each.next().is_some_and(|size| *size > 0));
-        *discarded_bytes + sizes.iter().sum::<u64>() >= WORTH_BYTES
+    fn is_worth_compacting(&self, PendingWork { ranges, deleted_sst_bytes, .. }: &mut PendingWork) -> bool {
+        let queried: Vec<_> = ranges.iter().map(|(start, end)| Range::new(start, end)).collect();
+        let sizes = self.db.get_approximate_sizes(&queried);
+        let mut size_iter = sizes.iter();
+        ranges.retain(|_| size_iter.next().is_some_and(|size| *size > 0));
+        *deleted_sst_bytes + sizes.iter().sum::<u64>() >= RECLAIMABLE_BYTES_MIN
     }
 
     fn is_closing(&self) -> bool {
@@ -206,46 +207,46 @@ impl ManualCompactor {
 }
 
 /// How many small files are worth merging on a node with so many databases.
-fn small_files(databases: usize) -> usize {
+fn small_sst_threshold(open_databases: usize) -> usize {
     let allowed = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
-    let share = allowed.unwrap_or(usize::MAX) / OPEN_FILES_PART / databases.max(1);
-    share.clamp(*SMALL_FILES.start(), *SMALL_FILES.end())
+    let share = allowed.unwrap_or(usize::MAX) / OPEN_FILES_DIVISOR / open_databases.max(1);
+    share.clamp(*SMALL_SST_THRESHOLD_RANGE.start(), *SMALL_SST_THRESHOLD_RANGE.end())
 }
 
-/// Where `enough` small files lie side by side in the last level.
-fn scattered(mut files: Vec<LiveFile>, enough: usize) -> Ranges {
+/// Where `threshold` small files lie side by side in the last level.
+fn small_sst_runs(mut files: Vec<LiveFile>, threshold: usize) -> Ranges {
     let last = files.iter().map(|file| file.level).max().unwrap_or_default();
     files.retain(|file| file.level == last && last > 0);
-    files.sort_unstable_by(|one, other| one.start_key.cmp(&other.start_key));
-    let runs = files.chunk_by(|one, next| one.size < SMALL_BYTES && next.size < SMALL_BYTES);
+    files.sort_unstable_by(|file, other| file.start_key.cmp(&other.start_key));
+    let runs = files.chunk_by(|file, next| file.size < SMALL_SST_BYTES && next.size < SMALL_SST_BYTES);
     let range = |run: &[LiveFile]| {
         let (first, last) = (run.first()?.start_key.clone()?, run.last()?.end_key.clone()?);
         Some((first.into(), last.into()))
     };
-    runs.filter(|run| run.len() >= enough).filter_map(range).collect()
+    runs.filter(|run| run.len() >= threshold).filter_map(range).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use flotilla_types::{Engine, WriteBatch};
 
-    use super::{SMALL_FILES, TABLES_BETWEEN_LOOKS, small_files};
+    use super::{SMALL_SST_THRESHOLD_RANGE, SSTS_BETWEEN_CHECKS, small_sst_threshold};
 
     use crate::log::sideload::SideloadDir;
     use crate::state::engine::{DataEngine, EngineHints};
-    use crate::state::memory::SharedMemory;
-    use crate::state::rocks::RocksData;
-    use crate::test_machine::noise;
+    use crate::state::memory::SharedResources;
+    use crate::state::rocks::RocksDataEngine;
+    use crate::test_machine::incompressible_bytes;
 
     /// Closes a database that has just begun to give back space, or waits for its turn.
-    fn close_early(waiting: bool) {
+    fn close_early(is_lock_held: bool) {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let memory = SharedMemory::new(1 << 20, 64 << 20);
-        let data = RocksData::open(dir.path(), &memory, &SideloadDir::default()).expect("open");
+        let memory = SharedResources::new(1 << 20, 64 << 20);
+        let data = RocksDataEngine::open(dir.path(), &memory, &SideloadDir::default()).expect("open");
         for n in 0..400u64 {
             let mut batch = WriteBatch::default();
-            batch.put(format!("dead-{n}").into_bytes(), noise(n, 100_000));
-            batch.put(format!("live-{n}").into_bytes(), noise(n, 100));
+            batch.put(format!("dead-{n}").into_bytes(), incompressible_bytes(n, 100_000));
+            batch.put(format!("live-{n}").into_bytes(), incompressible_bytes(n, 100));
             data.write(batch).expect("write");
         }
         data.flush().expect("flush");
@@ -253,48 +254,50 @@ mod tests {
         let mut batch = WriteBatch::default();
         batch.delete_range("dead-", "dead.");
         data.write(batch).expect("delete");
-        let turn = waiting.then(|| memory.reclaiming.lock());
+        let guard = is_lock_held.then(|| memory.compaction_lock.lock());
         data.compact_deleted(vec![(start, end)], Box::new(|| ()));
         drop(data);
-        drop(turn);
-        let data = RocksData::open(dir.path(), &memory, &SideloadDir::default()).expect("open again");
+        drop(guard);
+        let data = RocksDataEngine::open(dir.path(), &memory, &SideloadDir::default()).expect("open again");
         assert_eq!(data.snapshot().scan(b"", b"").count(), 400);
     }
 
     #[test]
-    fn closing_waits_for_no_compaction() {
+    fn close_does_not_wait_for_compaction() {
         close_early(true);
         close_early(false);
     }
 
     #[test]
-    fn tables_that_came_in_bulk_do_not_stay_many() {
+    fn many_small_ingested_ssts_are_compacted() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let memory = SharedMemory::new(1 << 20, 64 << 20);
+        let memory = SharedResources::new(1 << 20, 64 << 20);
         // On a node with many databases.
-        memory.open.store(1 << 30, std::sync::atomic::Ordering::Relaxed);
-        let enough = small_files(1 << 30);
-        assert_eq!(enough, *SMALL_FILES.start());
-        let data = RocksData::open(dir.path(), &memory, &SideloadDir::default()).expect("open");
-        let tables = || {
+        memory.open_databases.store(1 << 30, std::sync::atomic::Ordering::Relaxed);
+        let threshold = small_sst_threshold(1 << 30);
+        assert_eq!(threshold, *SMALL_SST_THRESHOLD_RANGE.start());
+        let data = RocksDataEngine::open(dir.path(), &memory, &SideloadDir::default()).expect("open");
+        let sst_count = || {
             let files = std::fs::read_dir(dir.path()).expect("list").flatten();
             files.filter(|file| file.file_name().to_string_lossy().ends_with(".sst")).count()
         };
-        let count = enough + 2 * TABLES_BETWEEN_LOOKS;
-        let mut most = 0;
-        for table in 0..count as u64 {
-            let row = |n: u64| ((table * 10 + n).to_be_bytes().to_vec().into(), noise(n, 300).into());
-            let made = data.build_sst(&(0..10).map(row).collect::<Vec<_>>()).expect("a table");
-            data.ingest_sst(&made, "".into(), b"").expect("taken");
-            most = most.max(tables());
+        let count = threshold + 2 * SSTS_BETWEEN_CHECKS;
+        let mut peak = 0;
+        for sst_number in 0..count as u64 {
+            let pair = |n: u64| {
+                ((sst_number * 10 + n).to_be_bytes().to_vec().into(), incompressible_bytes(n, 300).into())
+            };
+            let sst = data.build_sst(&(0..10).map(pair).collect::<Vec<_>>()).expect("a table");
+            data.ingest_sst(&sst, "".into(), b"").expect("taken");
+            peak = peak.max(sst_count());
         }
-        assert!(most >= enough, "{most} at most: nothing to merge");
+        assert!(peak >= threshold, "{peak} at most: nothing to merge");
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-        while tables() > enough + TABLES_BETWEEN_LOOKS {
-            assert!(std::time::Instant::now() < deadline, "{} tables", tables());
+        while sst_count() > threshold + SSTS_BETWEEN_CHECKS {
+            assert!(std::time::Instant::now() < deadline, "{} tables", sst_count());
             // Files that were merged while a table was being taken over go after the next flush.
             let mut same = WriteBatch::default();
-            same.put(0u64.to_be_bytes().to_vec(), noise(0, 300));
+            same.put(0u64.to_be_bytes().to_vec(), incompressible_bytes(0, 300));
             data.write(same).expect("write");
             data.flush().expect("flush");
             std::thread::sleep(std::time::Duration::from_millis(20));

@@ -13,53 +13,53 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_types::{EngineError, StateMachine, WriteBatch};
 
-use super::view::{Replica, machine_keys};
+use super::view::{Replica, clamp_to_state_machine_keys};
 use crate::blocking::blocking;
 
 /// Were all replicas to sweep a large database together, no majority would be quick. So each begins so much later than the one before.
-const TURN: Duration = Duration::from_secs(1);
+const GC_STAGGER: Duration = Duration::from_secs(1);
 
-/// Sweeps now and whenever the machine says that there may be garbage; `turn` counts from 0.
-pub(crate) async fn collect_garbage_forever<M: StateMachine>(
+/// Sweeps now and whenever the machine says that there may be garbage; `phase` counts from 0.
+pub(crate) async fn run_range_gc<M: StateMachine>(
     replica: Arc<Replica<M>>,
-    turn: u32,
-    large_bytes: u64,
+    phase: u32,
+    staggered_bytes_min: u64,
 ) {
-    let mut garbage = replica.garbage.subscribe();
+    let mut gc_trigger = replica.gc_trigger.subscribe();
     loop {
-        garbage.mark_unchanged();
-        if let Err(error) = blocking(|| sweep(&replica)) {
+        gc_trigger.mark_unchanged();
+        if let Err(error) = blocking(|| delete_garbage_ranges(&replica)) {
             // Not fatal: nothing is answered from these rows. What is broken stops the replica elsewhere.
-            tracing::error!(replica = %replica.id, error = %crate::error::describe(&error), "sweep failed");
+            tracing::error!(replica = %replica.id, error = %crate::error::error_chain(&error), "sweep failed");
         }
-        if garbage.changed().await.is_err() {
+        if gc_trigger.changed().await.is_err() {
             return;
         }
         let bytes = || {
             let db = replica.view.read().db.clone();
-            db.engine.bytes()
+            db.engine.size_bytes()
         };
-        if turn > 0 && blocking(bytes) >= large_bytes {
-            tokio::time::sleep(TURN * turn).await;
+        if phase > 0 && blocking(bytes) >= staggered_bytes_min {
+            tokio::time::sleep(GC_STAGGER * phase).await;
         }
     }
 }
 
-fn sweep<M: StateMachine>(replica: &Replica<M>) -> Result<(), EngineError> {
-    let (db, mut ranges) = replica.garbage()?;
+fn delete_garbage_ranges<M: StateMachine>(replica: &Replica<M>) -> Result<(), EngineError> {
+    let (db, mut ranges) = replica.garbage_ranges()?;
     for (start, end) in &mut ranges {
-        let own = machine_keys(start, end);
-        (*start, *end) = (Bytes::copy_from_slice(own.start), Bytes::copy_from_slice(own.end));
+        let clamped = clamp_to_state_machine_keys(start, end);
+        (*start, *end) = (Bytes::copy_from_slice(clamped.start), Bytes::copy_from_slice(clamped.end));
     }
     // Before the delete: once that is in a table, RocksDB begins to read what lies below it.
-    let discarded = if ranges.is_empty() { Ok(()) } else { db.engine.delete_files_in_ranges(&ranges) };
+    let files_deleted = if ranges.is_empty() { Ok(()) } else { db.engine.delete_files_in_ranges(&ranges) };
     for (start, end) in &ranges {
         let mut batch = WriteBatch::default();
         batch.delete_range(start.clone(), end.clone());
         db.engine.write(batch)?;
     }
     // Also without ranges: merging small tables frees space, too. Not the replica itself: it must not live on for this.
-    let freed = replica.freed.clone();
-    db.engine.compact_deleted(ranges, Box::new(move || freed.send_modify(|times| *times += 1)));
-    discarded
+    let freed = replica.space_freed.clone();
+    db.engine.compact_deleted(ranges, Box::new(move || freed.send_modify(|count| *count += 1)));
+    files_deleted
 }

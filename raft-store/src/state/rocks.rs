@@ -8,112 +8,124 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::engine::{Row, Rows};
+use flotilla_types::engine::{KvPair, KvPairs};
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch, WriteOp};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{DB, Direction, FlushOptions, IteratorMode};
 
-use super::delete_files_in_range::discard;
+use super::delete_files_in_range::delete_ssts_in_ranges;
 use super::engine::{DataEngine, EngineHints};
 use super::ingest_queue::IngestQueue;
 use super::manual_compaction::ManualCompactor;
-use super::memory::{SharedMemory, WRITE_CACHE_BYTES};
-use super::reader::{RocksReader, Unreadable, range_options, rows};
+use super::memory::{SharedResources, WRITE_CACHE_BYTES_RANGE};
+use super::reader::{FailedReader, RocksReader, range_options, to_pairs};
 use super::sst_builder;
 use super::tuning;
-use super::view::Failure;
-use super::write_cache::{RowMap, WriteCache};
+use super::view::StorageFailure;
+use super::write_cache::{Generation, WriteCache};
 use crate::blocking::blocking;
 use crate::log::sideload::SideloadDir;
-use crate::rocks::{open_with_retry, rocks_batch, rocks_engine, size_bytes};
+use crate::rocks::{open_with_retry, rocks_error_context, size_bytes, to_rocks_batch};
 
 /// How many bytes of rows may be on their way while rows come in bulk. Those are not written again soon, so that it would only take memory to keep them.
-const LOADED_BYTES: usize = 2 * 1024 * 1024;
+const BULK_LOAD_CACHE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// How often a stopped database is asked whether it takes writes again.
-const STOPPED_PAUSE: Duration = Duration::from_millis(5);
+const WRITE_STALL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How many tables of a snapshot are open at a time.
-const READ_ONLY_FILES: i32 = 256;
+const READ_ONLY_OPEN_FILES_MAX: i32 = 256;
 
 /// A data database.
-pub(crate) struct RocksData {
-    rows: Arc<RocksRows>,
-    memory: SharedMemory,
+pub(crate) struct RocksDataEngine {
+    cached_db: Arc<CachedDb>,
+    shared: SharedResources,
     /// Started by the first write-back, and stopped when the database closes.
     worker: Mutex<Option<WriteBackWorker>>,
-    reclaimer: Arc<ManualCompactor>,
+    compactor: Arc<ManualCompactor>,
     /// Where the log may have tables that come here.
-    log_tables: SideloadDir,
+    sideload_dir: SideloadDir,
     /// Whether rows come in bulk and no client can read them yet.
-    loading: AtomicBool,
+    bulk_loading: AtomicBool,
 }
 
-struct RocksRows {
+struct CachedDb {
     db: Arc<DB>,
     cache: RwLock<WriteCache>,
     ingest_queue: Arc<IngestQueue>,
     /// Held during a write-back, so that generations reach RocksDB in order.
     writeback_lock: Mutex<()>,
     /// Whether what a scan reads goes to the cache. A snapshot is read from one end to the other, once.
-    caches: bool,
+    fill_cache: bool,
 }
 
-impl RocksData {
-    pub fn open(dir: &Path, memory: &SharedMemory, log_tables: &SideloadDir) -> Result<Self, EngineError> {
-        let db = open_with_retry(|| DB::open(&memory.options(), dir));
-        let db = db.map_err(rocks_engine("open a data database"))?;
-        IngestQueue::clear(dir).map_err(|error| EngineError::new("open a data database", error))?;
-        Ok(Self::new(db, memory, log_tables.clone(), true))
+impl RocksDataEngine {
+    pub fn open(
+        dir: &Path,
+        shared: &SharedResources,
+        sideload_dir: &SideloadDir,
+    ) -> Result<Self, EngineError> {
+        let db = open_with_retry(|| DB::open(&shared.options(), dir));
+        let db = db.map_err(rocks_error_context("open a data database"))?;
+        IngestQueue::remove_leftovers(dir)
+            .map_err(|error| EngineError::new("open a data database", error))?;
+        Ok(Self::new(db, shared, sideload_dir.clone(), true))
     }
 
-    pub fn open_read_only(dir: &Path, memory: &SharedMemory) -> Result<Self, EngineError> {
-        let mut options = memory.options();
+    pub fn open_read_only(dir: &Path, shared: &SharedResources) -> Result<Self, EngineError> {
+        let mut options = shared.options();
         // All that there are would be opened otherwise, only to see that they are sound.
-        options.set_max_open_files(READ_ONLY_FILES);
+        options.set_max_open_files(READ_ONLY_OPEN_FILES_MAX);
         let db = DB::open_for_read_only(&options, dir, false);
-        let db = db.map_err(rocks_engine("open a snapshot"))?;
-        Ok(Self::new(db, memory, SideloadDir::default(), false))
+        let db = db.map_err(rocks_error_context("open a snapshot"))?;
+        Ok(Self::new(db, shared, SideloadDir::default(), false))
     }
 
-    fn new(db: DB, memory: &SharedMemory, log_tables: SideloadDir, is_live: bool) -> Self {
-        memory.open.fetch_add(1, Ordering::Relaxed);
+    fn new(db: DB, shared: &SharedResources, sideload_dir: SideloadDir, is_live: bool) -> Self {
+        shared.open_databases.fetch_add(1, Ordering::Relaxed);
         let db = Arc::new(db);
-        let reclaimer = ManualCompactor::new(db.clone(), memory);
-        let ingest_queue = IngestQueue::new(db.clone(), reclaimer.clone());
+        let compactor = ManualCompactor::new(db.clone(), shared);
+        let ingest_queue = IngestQueue::new(db.clone(), compactor.clone());
         let (cache, writeback_lock) = Default::default();
-        let rows = Arc::new(RocksRows { db, cache, ingest_queue, writeback_lock, caches: is_live });
-        let loading = AtomicBool::new(false);
-        Self { rows, memory: memory.clone(), worker: Mutex::new(None), reclaimer, log_tables, loading }
+        let cached_db = Arc::new(CachedDb { db, cache, ingest_queue, writeback_lock, fill_cache: is_live });
+        let bulk_loading = AtomicBool::new(false);
+        Self {
+            cached_db,
+            shared: shared.clone(),
+            worker: Mutex::new(None),
+            compactor,
+            sideload_dir,
+            bulk_loading,
+        }
     }
 
     /// The size at which the active generation is written back.
     fn write_cache_bytes_max(&self) -> usize {
-        let share = self.memory.write_cache_bytes_max();
-        if self.loading.load(Ordering::Relaxed) { share.min(LOADED_BYTES) } else { share }
+        let share = self.shared.write_cache_bytes_max();
+        if self.bulk_loading.load(Ordering::Relaxed) { share.min(BULK_LOAD_CACHE_BYTES_MAX) } else { share }
     }
 
     /// Starts a write-back if the active generation is full. Blocks only if it is twice its limit.
     fn maybe_write_back(&self) -> Result<(), EngineError> {
         let max = self.write_cache_bytes_max();
         let outdated = {
-            let mut cache = self.rows.cache.write();
-            if cache.active.bytes() <= max && !cache.active.is_crowded() {
+            let mut cache = self.cached_db.cache.write();
+            if cache.active.bytes() <= max && !cache.active.is_near_rehash() {
                 return Ok(());
             }
             if cache.immutable.is_some() {
-                let too_many = cache.active.bytes() > 2 * max;
+                let is_over_limit = cache.active.bytes() > 2 * max;
                 drop(cache);
-                return if too_many { self.rows.drain() } else { Ok(()) };
+                return if is_over_limit { self.cached_db.drain() } else { Ok(()) };
             }
             cache.rotate()
         };
         let mut worker = self.worker.lock();
         if worker.is_none() {
-            *worker = WriteBackWorker::start(self.rows.clone()).ok();
+            *worker = WriteBackWorker::start(self.cached_db.clone()).ok();
         }
-        let Some(worker) = &*worker else { return self.rows.drain() };
+        let Some(worker) = &*worker else { return self.cached_db.drain() };
         // If the channel is full, the pending wake-up writes this generation too.
         let _ = worker.wake.try_send(outdated);
         Ok(())
@@ -123,19 +135,19 @@ impl RocksData {
 /// The thread that writes a database's immutable cache generation back to RocksDB.
 struct WriteBackWorker {
     /// Wakes the thread, and gives it an outdated generation to free off the write path.
-    wake: SyncSender<Option<Arc<RowMap>>>,
+    wake: SyncSender<Option<Arc<Generation>>>,
     thread: JoinHandle<()>,
 }
 
 impl WriteBackWorker {
-    fn start(rows: Arc<RocksRows>) -> std::io::Result<Self> {
-        let (wake, woken) = sync_channel(1);
+    fn start(cached_db: Arc<CachedDb>) -> std::io::Result<Self> {
+        let (wake, wakeups) = sync_channel(1);
         let run = move || {
-            for outdated in woken {
+            for outdated in wakeups {
                 drop(outdated);
-                let _writeback = rows.writeback_lock.lock();
+                let _writeback = cached_db.writeback_lock.lock();
                 // A failure is recorded in the cache, and the next write reports it.
-                let _ = rows.write_back();
+                let _ = cached_db.write_back();
             }
         };
         let thread = std::thread::Builder::new().name("flotilla-cache".to_owned()).spawn(run)?;
@@ -148,28 +160,28 @@ impl WriteBackWorker {
     }
 }
 
-impl Drop for RocksData {
+impl Drop for RocksDataEngine {
     fn drop(&mut self) {
         // Whoever opens these files again need not apply these rows again; if it fails he must, and can.
-        let _ = self.rows.drain();
+        let _ = self.cached_db.drain();
         if let Some(worker) = self.worker.get_mut().take() {
             // The database must be closed when this returns, so the worker must drop its handle first.
             worker.stop();
         }
-        self.rows.ingest_queue.close();
-        self.reclaimer.close();
-        if *self.loading.get_mut() {
-            self.log_tables.set_bulk_loading(false);
+        self.cached_db.ingest_queue.close();
+        self.compactor.close();
+        if *self.bulk_loading.get_mut() {
+            self.sideload_dir.set_bulk_loading(false);
         }
-        self.memory.open.fetch_sub(1, Ordering::Relaxed);
+        self.shared.open_databases.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl RocksRows {
+impl CachedDb {
     fn write(&self, batch: rocksdb::WriteBatch) -> Result<(), EngineError> {
         let mut options = rocksdb::WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(batch, &options).map_err(rocks_engine("write rows"))
+        self.db.write_opt(batch, &options).map_err(rocks_error_context("write rows"))
     }
 
     /// Ingests queued SSTs, then writes the immutable generation to RocksDB. The caller must hold
@@ -177,26 +189,26 @@ impl RocksRows {
     fn write_back(&self) -> Result<(), EngineError> {
         let immutable = {
             let cache = self.cache.read();
-            cache.sound()?;
+            cache.check_healthy()?;
             cache.immutable.clone()
         };
         self.ingest_queue.ingest()?;
         let Some(immutable) = immutable else { return Ok(()) };
-        let written = self.write(immutable.batch());
+        let written = self.write(immutable.to_sorted_batch());
         let mut cache = self.cache.write();
         match &written {
             Ok(()) => cache.flushed = cache.immutable.take(),
-            Err(error) => cache.failure = Some(Failure::of(error)),
+            Err(error) => cache.failure = Some(StorageFailure::from_error(error)),
         }
         written
     }
 
     /// Reads a key from RocksDB, bypassing the write cache.
     fn get_from_db(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        if self.ingest_queue.may_hold(key) {
+        if self.ingest_queue.may_contain(key) {
             blocking(|| self.ingest_queue.ingest())?;
         }
-        Ok(self.db.get(key).map_err(rocks_engine("read a row"))?.map(Bytes::from))
+        Ok(self.db.get(key).map_err(rocks_error_context("read a row"))?.map(Bytes::from))
     }
 
     /// Writes everything to RocksDB.
@@ -213,7 +225,7 @@ impl RocksRows {
     fn is_slow_to_drain(&self) -> bool {
         self.writeback_lock.is_locked() || !self.ingest_queue.is_empty() || {
             let cache = self.cache.read();
-            cache.immutable.is_some() || cache.active.bytes() > *WRITE_CACHE_BYTES.start()
+            cache.immutable.is_some() || cache.active.bytes() > *WRITE_CACHE_BYTES_RANGE.start()
         }
     }
 
@@ -230,33 +242,33 @@ impl RocksRows {
         self.write_back()
     }
 
-    fn drained_snapshot(&self, caches: bool) -> Box<dyn Reader + '_> {
+    fn drained_snapshot(&self, fill_cache: bool) -> Box<dyn Reader + '_> {
         let _writeback = self.writeback_lock.lock();
         match self.drain_locked() {
-            Ok(()) => Box::new(RocksReader { snapshot: self.db.snapshot(), caches }),
-            Err(error) => Box::new(Unreadable(Failure::of(&error))),
+            Ok(()) => Box::new(RocksReader { snapshot: self.db.snapshot(), fill_cache }),
+            Err(error) => Box::new(FailedReader(StorageFailure::from_error(&error))),
         }
     }
 }
 
-impl Engine for RocksData {
+impl Engine for RocksDataEngine {
     fn snapshot(&self) -> Box<dyn Reader + '_> {
-        self.rows.drained_snapshot(self.rows.caches)
+        self.cached_db.drained_snapshot(self.cached_db.fill_cache)
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
-        if has_range(&batch) {
-            let _writeback = self.rows.writeback_lock.lock();
-            self.rows.drain_locked()?;
-            let _outdated = self.rows.cache.write().flushed.take();
-            return self.rows.write(rocks_batch(&batch));
+        if has_range_delete(&batch) {
+            let _writeback = self.cached_db.writeback_lock.lock();
+            self.cached_db.drain_locked()?;
+            let _outdated = self.cached_db.cache.write().flushed.take();
+            return self.cached_db.write(to_rocks_batch(&batch));
         }
-        self.rows.ingest_queue.sound()?;
+        self.cached_db.ingest_queue.check_healthy()?;
         {
-            let mut cache = self.rows.cache.write();
-            cache.sound()?;
+            let mut cache = self.cached_db.cache.write();
+            cache.check_healthy()?;
             cache.active.extend(batch);
-            if cache.active.bytes() <= *WRITE_CACHE_BYTES.start() {
+            if cache.active.bytes() <= *WRITE_CACHE_BYTES_RANGE.start() {
                 return Ok(());
             }
         }
@@ -264,129 +276,131 @@ impl Engine for RocksData {
     }
 }
 
-impl DataEngine for RocksData {
+impl DataEngine for RocksDataEngine {
     fn flush(&self) -> Result<(), EngineError> {
-        self.rows.drain()?;
+        self.cached_db.drain()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.rows.db.flush_opt(&options).map_err(rocks_engine("flush rows"))
+        self.cached_db.db.flush_opt(&options).map_err(rocks_error_context("flush rows"))
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
-        self.rows.drain()?;
-        let checkpoint = Checkpoint::new(&self.rows.db).map_err(rocks_engine("begin a checkpoint"))?;
-        checkpoint.create_checkpoint(dir).map_err(rocks_engine("write a checkpoint"))
+        self.cached_db.drain()?;
+        let checkpoint =
+            Checkpoint::new(&self.cached_db.db).map_err(rocks_error_context("begin a checkpoint"))?;
+        checkpoint.create_checkpoint(dir).map_err(rocks_error_context("write a checkpoint"))
     }
 
-    fn build_sst(&self, rows: &[Row]) -> Result<Bytes, EngineError> {
-        sst_builder::build(rows)
+    fn build_sst(&self, pairs: &[KvPair]) -> Result<Bytes, EngineError> {
+        sst_builder::build(pairs)
     }
 
-    fn ingest_sst(&self, table: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
+    fn ingest_sst(&self, sst: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
         // No client waits behind those of a dump, and they may overlap: together, RocksDB would put them where they must be merged.
-        let at_once = self.loading.load(Ordering::Relaxed);
-        if at_once {
-            self.rows.drain()?;
+        let ingest_now = self.bulk_loading.load(Ordering::Relaxed);
+        if ingest_now {
+            self.cached_db.drain()?;
         }
-        self.rows.ingest_queue.add(table, prefix, |to| self.log_tables.link(log_key, to))?;
-        if at_once { self.rows.ingest_queue.ingest() } else { Ok(()) }
+        self.cached_db.ingest_queue.add(sst, prefix, |to| self.sideload_dir.hard_link(log_key, to))?;
+        if ingest_now { self.cached_db.ingest_queue.ingest() } else { Ok(()) }
     }
 
-    fn bytes(&self) -> u64 {
-        let cache = self.rows.cache.read().active.bytes();
-        size_bytes(&self.rows.db) + cache as u64 + self.rows.ingest_queue.bytes()
+    fn size_bytes(&self) -> u64 {
+        let cache = self.cached_db.cache.read().active.bytes();
+        size_bytes(&self.cached_db.db) + cache as u64 + self.cached_db.ingest_queue.bytes()
     }
 }
 
-impl EngineHints for RocksData {
-    fn latest(&self) -> Box<dyn Reader + '_> {
-        Box::new(Latest(&self.rows))
+impl EngineHints for RocksDataEngine {
+    fn latest_reader(&self) -> Box<dyn Reader + '_> {
+        Box::new(LatestReader(&self.cached_db))
     }
 
     fn snapshot_no_fill_cache(&self) -> Box<dyn Reader + '_> {
-        self.rows.drained_snapshot(false)
+        self.cached_db.drained_snapshot(false)
     }
 
     fn prepare_snapshot(&self) {
         // What fails here fails again in the snapshot, and there somebody hears it.
-        let _ = self.rows.drain_from_task();
+        let _ = self.cached_db.drain_from_task();
     }
 
     fn is_snapshot_prepared(&self) -> bool {
-        !self.rows.is_slow_to_drain()
+        !self.cached_db.is_slow_to_drain()
     }
 
     fn prepare_write(&self, batch: &WriteBatch, is_closed: &dyn Fn() -> bool) {
         // Most writes end in memory, and RocksDB is not even asked: it answers under a lock that it may hold while it reads from disk.
-        let goes_through = has_range(batch) || {
-            let cache = self.rows.cache.read();
+        let reaches_db = has_range_delete(batch) || {
+            let cache = self.cached_db.cache.read();
             cache.immutable.is_some() && cache.active.bytes_with(batch) > 2 * self.write_cache_bytes_max()
         };
-        let loading = self.loading.load(Ordering::Relaxed);
-        if goes_through || loading {
+        let bulk_loading = self.bulk_loading.load(Ordering::Relaxed);
+        if reaches_db || bulk_loading {
             blocking(|| {
-                while tuning::is_write_stopped(&self.rows.db, loading) && !is_closed() {
-                    std::thread::sleep(STOPPED_PAUSE);
+                while tuning::is_write_stopped(&self.cached_db.db, bulk_loading) && !is_closed() {
+                    std::thread::sleep(WRITE_STALL_POLL_INTERVAL);
                 }
-                if goes_through && !is_closed() {
-                    let _writeback = self.rows.writeback_lock.lock();
+                if reaches_db && !is_closed() {
+                    let _writeback = self.cached_db.writeback_lock.lock();
                     // What fails is kept in the rows, and the write says it.
-                    let _ = self.rows.write_back();
+                    let _ = self.cached_db.write_back();
                 }
             });
         }
     }
 
-    fn set_bulk_loading(&self, loading: bool) {
-        if self.loading.swap(loading, Ordering::Relaxed) == loading {
+    fn set_bulk_loading(&self, bulk_loading: bool) {
+        if self.bulk_loading.swap(bulk_loading, Ordering::Relaxed) == bulk_loading {
             return;
         }
-        self.log_tables.set_bulk_loading(loading);
-        let _outdated = self.rows.cache.write().flushed.take();
-        if let Err(error) = blocking(|| tuning::defer_compaction(&self.rows.db, loading)) {
+        self.sideload_dir.set_bulk_loading(bulk_loading);
+        let _outdated = self.cached_db.cache.write().flushed.take();
+        if let Err(error) = blocking(|| tuning::defer_compaction(&self.cached_db.db, bulk_loading)) {
             tracing::warn!(%error, "cannot change how soon tables are merged: reads or a restore are slower");
         }
     }
 
     fn delete_files_in_ranges(&self, ranges: &[(Bytes, Bytes)]) -> Result<(), EngineError> {
-        discard(&self.rows.db, ranges, || self.flush()).map(|bytes| self.reclaimer.discarded(bytes))
+        delete_ssts_in_ranges(&self.cached_db.db, ranges, || self.flush())
+            .map(|bytes| self.compactor.on_ssts_deleted(bytes))
     }
 
-    fn compact_deleted(&self, ranges: Vec<(Bytes, Bytes)>, freed: Box<dyn Fn() + Send>) {
-        self.reclaimer.add(ranges, freed);
+    fn compact_deleted(&self, ranges: Vec<(Bytes, Bytes)>, on_freed: Box<dyn Fn() + Send>) {
+        self.compactor.add_deleted_ranges(ranges, on_freed);
     }
 }
 
-fn has_range(batch: &WriteBatch) -> bool {
+fn has_range_delete(batch: &WriteBatch) -> bool {
     batch.ops.iter().any(|op| matches!(op, WriteOp::DeleteRange { .. }))
 }
 
 /// The rows as they are at each call: for whoever alone writes them.
-struct Latest<'a>(&'a RocksRows);
+struct LatestReader<'a>(&'a CachedDb);
 
-impl Reader for Latest<'_> {
+impl Reader for LatestReader<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        if let Some(row) = self.0.cache.read().get(key) {
-            return Ok(row.clone());
+        if let Some(value) = self.0.cache.read().get(key) {
+            return Ok(value.clone());
         }
         self.0.get_from_db(key)
     }
 
-    fn look(&self, key: &[u8], see: &mut dyn FnMut(&Bytes)) -> Result<(), EngineError> {
-        if let Some(row) = self.0.cache.read().get(key) {
-            row.iter().for_each(see);
+    fn get_with(&self, key: &[u8], visit: &mut dyn FnMut(&Bytes)) -> Result<(), EngineError> {
+        if let Some(value) = self.0.cache.read().get(key) {
+            value.iter().for_each(visit);
             return Ok(());
         }
-        self.0.get_from_db(key)?.iter().for_each(see);
+        self.0.get_from_db(key)?.iter().for_each(visit);
         Ok(())
     }
 
-    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Rows<'a> {
+    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> KvPairs<'a> {
         if let Err(error) = self.0.drain_from_task() {
             return Box::new(std::iter::once(Err(error)));
         }
         let Some(options) = range_options(start, end) else { return Box::new(std::iter::empty()) };
-        rows(self.0.db.iterator_opt(IteratorMode::From(start, Direction::Forward), options))
+        to_pairs(self.0.db.iterator_opt(IteratorMode::From(start, Direction::Forward), options))
     }
 }
 
@@ -406,7 +420,7 @@ mod tests {
         Snapshot,
         Checkpoint,
         Flush,
-        Loading(bool),
+        BulkLoading(bool),
         Reopen,
     }
 
@@ -418,7 +432,7 @@ mod tests {
             2 => Just(Step::Snapshot),
             1 => Just(Step::Checkpoint),
             1 => Just(Step::Flush),
-            1 => any::<bool>().prop_map(Step::Loading),
+            1 => any::<bool>().prop_map(Step::BulkLoading),
             1 => Just(Step::Reopen),
         ]
     }
@@ -429,14 +443,14 @@ mod tests {
         Bytes::from(vec![b'k', key])
     }
 
-    fn batch(rows: &[(u8, Option<u16>)], model: &mut Model) -> WriteBatch {
+    fn batch(writes: &[(u8, Option<u16>)], model: &mut Model) -> WriteBatch {
         let mut batch = WriteBatch::default();
-        for (at, len) in rows {
+        for (at, len) in writes {
             match len {
                 Some(len) => {
-                    let row = Bytes::from(vec![*len as u8; usize::from(*len)]);
-                    model.insert(key(*at), row.clone());
-                    batch.put(key(*at), row);
+                    let value = Bytes::from(vec![*len as u8; usize::from(*len)]);
+                    model.insert(key(*at), value.clone());
+                    batch.put(key(*at), value);
                 }
                 None => {
                     model.remove(&key(*at));
@@ -447,30 +461,30 @@ mod tests {
         batch
     }
 
-    fn holds(rows: &dyn Reader, model: &Model) {
+    fn assert_matches_model(reader: &dyn Reader, model: &Model) {
         for at in 0..=u8::MAX {
-            assert_eq!(rows.get(&key(at)).unwrap(), model.get(&key(at)).cloned(), "key {at}");
+            assert_eq!(reader.get(&key(at)).unwrap(), model.get(&key(at)).cloned(), "key {at}");
         }
-        let all: Vec<Row> = rows.scan(b"", b"").map(Result::unwrap).collect();
-        assert_eq!(all, model.clone().into_iter().collect::<Vec<Row>>());
+        let all: Vec<KvPair> = reader.scan(b"", b"").map(Result::unwrap).collect();
+        assert_eq!(all, model.clone().into_iter().collect::<Vec<KvPair>>());
         let (start, end) = (key(20), key(90));
-        let some: Vec<Row> = rows.scan(&start, &end).map(Result::unwrap).collect();
-        let wanted = model.range(start..end).map(|(key, row)| (key.clone(), row.clone()));
-        assert_eq!(some, wanted.collect::<Vec<Row>>());
+        let subset: Vec<KvPair> = reader.scan(&start, &end).map(Result::unwrap).collect();
+        let expected = model.range(start..end).map(|(key, value)| (key.clone(), value.clone()));
+        assert_eq!(subset, expected.collect::<Vec<KvPair>>());
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(24) })]
 
         #[test]
-        fn rows_on_their_way_are_rows(steps in prop::collection::vec(step(), 1..80)) {
+        fn engine_with_write_cache_matches_model(steps in prop::collection::vec(step(), 1..80)) {
             let dir = tempfile::tempdir().unwrap();
-            let memory = SharedMemory::new(1 << 20, 4 << 20);
-            let mut data = RocksData::open(&dir.path().join("db"), &memory, &SideloadDir::default()).unwrap();
+            let shared = SharedResources::new(1 << 20, 4 << 20);
+            let mut data = RocksDataEngine::open(&dir.path().join("db"), &shared, &SideloadDir::default()).unwrap();
             let mut model = Model::new();
             for (at, step) in steps.into_iter().enumerate() {
                 match step {
-                    Step::Write(rows) => data.write(batch(&rows, &mut model)).unwrap(),
+                    Step::Write(writes) => data.write(batch(&writes, &mut model)).unwrap(),
                     Step::DeleteRange(start, end) if start < end => {
                         let mut batch = WriteBatch::default();
                         batch.delete_range(key(start), key(end));
@@ -479,133 +493,140 @@ mod tests {
                     }
                     Step::DeleteRange(..) => {}
                     Step::Snapshot => {
-                        let (snapshot, then) = (data.snapshot(), model.clone());
+                        let (snapshot, model_then) = (data.snapshot(), model.clone());
                         data.write(batch(&[(1, Some(7)), (2, None)], &mut model)).unwrap();
-                        holds(&*snapshot, &then);
+                        assert_matches_model(&*snapshot, &model_then);
                     }
                     Step::Checkpoint => {
                         let path = dir.path().join(format!("checkpoint-{at}"));
                         data.checkpoint(&path).unwrap();
-                        let copy = RocksData::open_read_only(&path, &memory).unwrap();
-                        holds(&*copy.snapshot(), &model);
+                        let copy = RocksDataEngine::open_read_only(&path, &shared).unwrap();
+                        assert_matches_model(&*copy.snapshot(), &model);
                     }
                     Step::Flush => data.flush().unwrap(),
-                    Step::Loading(loading) => data.set_bulk_loading(loading),
+                    Step::BulkLoading(bulk_loading) => data.set_bulk_loading(bulk_loading),
                     Step::Reopen => {
                         drop(data);
-                        data = RocksData::open(&dir.path().join("db"), &memory, &SideloadDir::default()).unwrap();
+                        data = RocksDataEngine::open(&dir.path().join("db"), &shared, &SideloadDir::default()).unwrap();
                     }
                 }
-                prop_assert_eq!(data.latest().get(&key(1)).unwrap(), model.get(&key(1)).cloned());
+                prop_assert_eq!(data.latest_reader().get(&key(1)).unwrap(), model.get(&key(1)).cloned());
             }
-            holds(&*data.latest(), &model);
-            holds(&*data.snapshot(), &model);
+            assert_matches_model(&*data.latest_reader(), &model);
+            assert_matches_model(&*data.snapshot(), &model);
         }
     }
 
     #[test]
-    fn rows_that_are_written_over_and_over_reach_the_database_once() {
+    fn overwritten_keys_reach_rocksdb_once() {
         let dir = tempfile::tempdir().unwrap();
-        let memory = SharedMemory::new(1 << 20, 64 << 20);
-        let data = RocksData::open(dir.path(), &memory, &SideloadDir::default()).unwrap();
+        let shared = SharedResources::new(1 << 20, 64 << 20);
+        let data = RocksDataEngine::open(dir.path(), &shared, &SideloadDir::default()).unwrap();
         let mut model = Model::new();
-        for round in 0..20_000u16 {
-            data.write(batch(&[(3, Some(round % 100)), (4, Some(5))], &mut model)).unwrap();
+        for iteration in 0..20_000u16 {
+            data.write(batch(&[(3, Some(iteration % 100)), (4, Some(5))], &mut model)).unwrap();
         }
-        assert!(data.rows.cache.read().active.bytes() < 1000);
-        assert_eq!(data.rows.db.latest_sequence_number(), 0);
-        holds(&*data.snapshot(), &model);
-        assert_eq!(data.rows.db.latest_sequence_number(), 2);
+        assert!(data.cached_db.cache.read().active.bytes() < 1000);
+        assert_eq!(data.cached_db.db.latest_sequence_number(), 0);
+        assert_matches_model(&*data.snapshot(), &model);
+        assert_eq!(data.cached_db.db.latest_sequence_number(), 2);
     }
 
     #[test]
-    fn rows_that_have_arrived_are_read_in_memory_until_they_are_outdated() {
+    fn flushed_generation_is_readable_until_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let data =
-            RocksData::open(dir.path(), &SharedMemory::new(1 << 20, 64 << 20), &SideloadDir::default())
-                .unwrap();
+        let data = RocksDataEngine::open(
+            dir.path(),
+            &SharedResources::new(1 << 20, 64 << 20),
+            &SideloadDir::default(),
+        )
+        .unwrap();
         let mut model = Model::new();
-        let here = |at: u8| data.rows.cache.read().get(&key(at)).cloned();
+        let cached = |at: u8| data.cached_db.cache.read().get(&key(at)).cloned();
         data.write(batch(&[(3, Some(7)), (4, None)], &mut model)).unwrap();
         data.flush().unwrap();
-        assert_eq!((here(3), here(4), here(5)), (Some(model.get(&key(3)).cloned()), Some(None), None));
+        assert_eq!((cached(3), cached(4), cached(5)), (Some(model.get(&key(3)).cloned()), Some(None), None));
         data.write(batch(&[(5, Some(1))], &mut model)).unwrap();
         data.flush().unwrap();
-        assert_eq!((here(3), here(5).is_some()), (None, true));
+        assert_eq!((cached(3), cached(5).is_some()), (None, true));
         let mut deletes = WriteBatch::default();
         deletes.delete_range(key(0), key(9));
         data.write(deletes).unwrap();
-        assert_eq!(here(5), None);
-        assert_eq!(data.latest().get(&key(5)).unwrap(), None);
+        assert_eq!(cached(5), None);
+        assert_eq!(data.latest_reader().get(&key(5)).unwrap(), None);
     }
 
     #[test]
-    fn a_crowded_map_goes_on_though_it_has_few_bytes() {
+    fn nearly_full_map_rotates_below_byte_limit() {
         let dir = tempfile::tempdir().unwrap();
-        let memory = SharedMemory::new(1 << 20, 64 << 20);
-        let data = RocksData::open(dir.path(), &memory, &SideloadDir::default()).unwrap();
+        let shared = SharedResources::new(1 << 20, 64 << 20);
+        let data = RocksDataEngine::open(dir.path(), &shared, &SideloadDir::default()).unwrap();
         for key in 0..10_000u32 {
             let mut batch = WriteBatch::default();
             batch.put(key.to_be_bytes().to_vec(), vec![7]);
             data.write(batch).unwrap();
         }
-        let cache = data.rows.cache.read();
+        let cache = data.cached_db.cache.read();
         assert!(cache.immutable.is_some() || cache.flushed.is_some());
     }
 
     #[test]
-    fn a_snapshot_is_not_prepared_while_writers_would_wait_long_for_it() {
+    fn read_snapshot_is_unprepared_while_drain_is_slow() {
         let dir = tempfile::tempdir().unwrap();
-        let memory = SharedMemory::new(1 << 20, 64 << 20);
-        let data = RocksData::open(dir.path(), &memory, &SideloadDir::default()).unwrap();
+        let shared = SharedResources::new(1 << 20, 64 << 20);
+        let data = RocksDataEngine::open(dir.path(), &shared, &SideloadDir::default()).unwrap();
         let many: Vec<_> = (0..20).map(|key| (key, Some(20_000))).collect();
         data.write(batch(&many, &mut Model::new())).unwrap();
         assert!(!data.is_snapshot_prepared());
         data.prepare_snapshot();
         data.write(batch(&many[..1], &mut Model::new())).unwrap();
         assert!(data.is_snapshot_prepared(), "some rows always come meanwhile");
-        let _checkpoint = data.rows.writeback_lock.lock();
+        let _checkpoint = data.cached_db.writeback_lock.lock();
         assert!(!data.is_snapshot_prepared());
     }
 
     #[test]
-    fn what_is_loaded_does_not_stay_in_memory() {
+    fn bulk_loading_shrinks_write_cache() {
         let dir = tempfile::tempdir().unwrap();
-        let data =
-            RocksData::open(dir.path(), &SharedMemory::new(1 << 20, 64 << 20), &SideloadDir::default())
-                .unwrap();
+        let data = RocksDataEngine::open(
+            dir.path(),
+            &SharedResources::new(1 << 20, 64 << 20),
+            &SideloadDir::default(),
+        )
+        .unwrap();
         data.set_bulk_loading(true);
-        for round in 0..600u32 {
+        for iteration in 0..600u32 {
             let mut batch = WriteBatch::default();
-            batch.put(round.to_be_bytes().to_vec(), vec![7; 20_000]);
+            batch.put(iteration.to_be_bytes().to_vec(), vec![7; 20_000]);
             data.write(batch).unwrap();
-            assert!(data.rows.cache.read().active.bytes() <= 2 * LOADED_BYTES);
+            assert!(data.cached_db.cache.read().active.bytes() <= 2 * BULK_LOAD_CACHE_BYTES_MAX);
         }
         data.set_bulk_loading(false);
         assert_eq!(data.snapshot_no_fill_cache().scan(b"", b"").count(), 600);
     }
 
     #[test]
-    fn memory_is_bounded_and_shared() {
-        let memory = SharedMemory::new(1 << 20, 64 << 20);
+    fn write_cache_memory_is_bounded_and_shared() {
+        let shared = SharedResources::new(1 << 20, 64 << 20);
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(memory.write_cache_bytes_max(), 16 << 20);
+        assert_eq!(shared.write_cache_bytes_max(), 16 << 20);
         let open = |name: usize| {
-            RocksData::open(&dir.path().join(name.to_string()), &memory, &SideloadDir::default()).unwrap()
+            RocksDataEngine::open(&dir.path().join(name.to_string()), &shared, &SideloadDir::default())
+                .unwrap()
         };
-        let databases: Vec<RocksData> = (0..4).map(open).collect();
-        assert_eq!(memory.write_cache_bytes_max(), 4 << 20);
-        for round in 0..4000u32 {
+        let databases: Vec<RocksDataEngine> = (0..4).map(open).collect();
+        assert_eq!(shared.write_cache_bytes_max(), 4 << 20);
+        for iteration in 0..4000u32 {
             let mut batch = WriteBatch::default();
-            batch.put(round.to_be_bytes().to_vec(), vec![7; 20_000]);
+            batch.put(iteration.to_be_bytes().to_vec(), vec![7; 20_000]);
             databases[0].write(batch).unwrap();
-            let cache = databases[0].rows.cache.read();
+            let cache = databases[0].cached_db.cache.read();
             let older = cache.immutable.as_ref().or(cache.flushed.as_ref()).map_or(0, |older| older.bytes());
             // What leaves may be twice the limit and the write that made it leave; as much may follow before a writer waits.
-            assert!(cache.active.bytes() + older <= 4 * memory.write_cache_bytes_max() + 2 * 20_000);
+            assert!(cache.active.bytes() + older <= 4 * shared.write_cache_bytes_max() + 2 * 20_000);
         }
         assert_eq!(databases[0].snapshot().scan(b"", b"").count(), 4000);
         drop(databases);
-        assert_eq!(memory.write_cache_bytes_max(), 16 << 20);
+        assert_eq!(shared.write_cache_bytes_max(), 16 << 20);
     }
 }

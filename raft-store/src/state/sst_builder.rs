@@ -7,27 +7,27 @@ use std::os::fd::AsRawFd;
 
 use bytes::Bytes;
 use flotilla_types::EngineError;
-use flotilla_types::engine::Row;
+use flotilla_types::engine::KvPair;
 use rocksdb::SstFileWriter;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::tuning;
-use crate::rocks::rocks_engine;
+use crate::rocks::rocks_error_context;
 
 /// Makes a table of rows by ascending key.
-pub(crate) fn build(rows: &[Row]) -> Result<Bytes, EngineError> {
+pub(crate) fn build(pairs: &[KvPair]) -> Result<Bytes, EngineError> {
     // RocksDB writes tables to files only, and syncs them. This one is in memory.
     let failed = |error: io::Error| EngineError::new("make a table in memory", error);
     let mut file = File::from(
         memfd_create("flotilla-table", MemfdFlags::CLOEXEC).map_err(|error| failed(error.into()))?,
     );
-    let made = rocks_engine("make a table");
-    let options = tuning::bulk_options();
+    let build_error = rocks_error_context("make a table");
+    let options = tuning::sst_writer_options();
     let mut writer = SstFileWriter::create(&options);
-    writer.open(format!("/proc/self/fd/{}", file.as_raw_fd())).map_err(&made)?;
-    rows.iter().try_for_each(|(key, value)| writer.put(key, value)).map_err(&made)?;
-    writer.finish().map_err(&made)?;
-    let mut table = Vec::with_capacity(usize::try_from(writer.file_size()).unwrap_or_default());
-    file.read_to_end(&mut table).map_err(failed)?;
-    Ok(table.into())
+    writer.open(format!("/proc/self/fd/{}", file.as_raw_fd())).map_err(&build_error)?;
+    pairs.iter().try_for_each(|(key, value)| writer.put(key, value)).map_err(&build_error)?;
+    writer.finish().map_err(&build_error)?;
+    let mut sst = Vec::with_capacity(usize::try_from(writer.file_size()).unwrap_or_default());
+    file.read_to_end(&mut sst).map_err(failed)?;
+    Ok(sst.into())
 }

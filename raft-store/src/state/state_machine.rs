@@ -11,7 +11,7 @@ use super::apply::ApplyBatch;
 use super::erased::ErasedReplica;
 use super::snapshot::SnapshotHandle;
 use crate::blocking::blocking;
-use crate::error::engine_io;
+use crate::error::engine_error_to_io;
 use crate::log::replica::ReplicaLog;
 use crate::raft_types::{C, LogId, SnapshotMeta, StoredMembership};
 
@@ -25,7 +25,7 @@ pub(crate) struct RaftStateMachineImpl {
 
 impl RaftStateMachine<C> for RaftStateMachineImpl {
     type SnapshotData = SnapshotHandle;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = CheckpointBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let applied = self.replica.applied();
@@ -47,20 +47,20 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
                 return Ok(());
             }
             // The others may have committed it already. Until the log has the table's file, the rows would have to write one of their own.
-            if let Some(index) = batch.table_index() {
-                self.log.written(index).await?;
+            if let Some(index) = batch.sst_index() {
+                self.log.wait_durable(index).await?;
             }
             let replica = &self.replica;
             let applied = match batch.is_small() {
                 true => replica.apply(batch),
                 false => blocking(|| replica.apply(batch)),
             };
-            applied.map_err(engine_io)?;
+            applied.map_err(engine_error_to_io)?;
         }
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder(self.replica.clone())
+    async fn get_snapshot_builder(&mut self) -> CheckpointBuilder {
+        CheckpointBuilder(self.replica.clone())
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotHandle) -> Result<(), io::Error> {
@@ -74,9 +74,9 @@ impl RaftStateMachine<C> for RaftStateMachineImpl {
 }
 
 /// Builds one snapshot, in a task of its own.
-pub(crate) struct Builder(Arc<dyn ErasedReplica>);
+pub(crate) struct CheckpointBuilder(Arc<dyn ErasedReplica>);
 
-impl RaftSnapshotBuilder<C> for Builder {
+impl RaftSnapshotBuilder<C> for CheckpointBuilder {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {

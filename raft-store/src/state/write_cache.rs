@@ -24,32 +24,32 @@ use bytes::Bytes;
 use flotilla_types::{EngineError, WriteBatch, WriteOp};
 use foldhash::fast::RandomState;
 
-use super::view::Failure;
+use super::view::StorageFailure;
 
 /// What a row costs besides its bytes, about.
-const ROW_OVERHEAD: usize = 96;
+const PAIR_OVERHEAD_BYTES: usize = 96;
 /// A map that grows moves all its rows while the whole group waits: 80 ms were seen. One of so many goes on instead...
-const GROWN_ROWS: usize = 4096;
+const LARGE_MAP_PAIRS: usize = 4096;
 /// ... when it has room for less than so many more: about a piece of a moving shard. A larger write may still make it grow.
-const SPARE_ROWS: usize = 1024;
+const SPARE_CAPACITY_MIN: usize = 1024;
 
 /// Writes that RocksDB does not have yet, and the generation that it received last.
 #[derive(Default)]
 pub(super) struct WriteCache {
     /// Takes new writes.
-    pub active: RowMap,
+    pub active: Generation,
     /// Older than `active`, and being written back.
-    pub immutable: Option<Arc<RowMap>>,
+    pub immutable: Option<Arc<Generation>>,
     /// The generation that was written back last. A write that bypasses the cache must clear it.
-    pub flushed: Option<Arc<RowMap>>,
+    pub flushed: Option<Arc<Generation>>,
     /// Why a write-back failed. After that the database accepts no writes.
-    pub failure: Option<Failure>,
+    pub failure: Option<StorageFailure>,
 }
 
 impl WriteCache {
     /// Makes the active generation immutable; the previous immutable one must have been written back.
     /// Returns the outdated flushed generation, so that the caller can free it after releasing the lock.
-    pub fn rotate(&mut self) -> Option<Arc<RowMap>> {
+    pub fn rotate(&mut self) -> Option<Arc<Generation>> {
         assert!(self.immutable.is_none(), "rotating would drop a generation that is not written back");
         if self.active.is_empty() {
             return None;
@@ -64,34 +64,34 @@ impl WriteCache {
         self.active.get(key).or_else(older)
     }
 
-    pub fn sound(&self) -> Result<(), EngineError> {
-        self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.error("write rows")))
+    pub fn check_healthy(&self) -> Result<(), EngineError> {
+        self.failure.as_ref().map_or(Ok(()), |failure| Err(failure.to_error("write rows")))
     }
 }
 
 /// How much memory a row takes, about, in bytes.
-fn row_bytes(key: &[u8], row: Option<&Bytes>) -> usize {
-    key.len() + row.map_or(0, Bytes::len) + ROW_OVERHEAD
+fn pair_bytes(key: &[u8], value: Option<&Bytes>) -> usize {
+    key.len() + value.map_or(0, Bytes::len) + PAIR_OVERHEAD_BYTES
 }
 
 /// Rows by key; none: deleted. Clients choose the keys, so each process hashes them in its own way.
 #[derive(Default)]
-pub(crate) struct RowMap {
-    rows: HashMap<Key, Option<Bytes>, RandomState>,
+pub(crate) struct Generation {
+    pairs: HashMap<CacheKey, Option<Bytes>, RandomState>,
     bytes: usize,
 }
 
 /// A short key lies in the map itself. Finding a row is mostly waiting for memory, and a key elsewhere is one more thing to wait for.
-enum Key {
-    Short { len: u8, bytes: [u8; SHORT_BYTES] },
-    Long(Box<[u8]>),
+enum CacheKey {
+    Inline { len: u8, bytes: [u8; INLINE_KEY_BYTES_MAX] },
+    Heap(Box<[u8]>),
 }
 
 /// Enough for a session's key, and for a client's of 16 bytes; more would make every entry of the map larger.
-const SHORT_BYTES: usize = 30;
-const _: () = assert!(size_of::<Key>() == size_of::<Bytes>());
+const INLINE_KEY_BYTES_MAX: usize = 30;
+const _: () = assert!(size_of::<CacheKey>() == size_of::<Bytes>());
 
-impl RowMap {
+impl Generation {
     /// How much memory this takes, about, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -100,36 +100,36 @@ impl RowMap {
     /// How much it would take with `batch`, at most.
     pub fn bytes_with(&self, batch: &WriteBatch) -> usize {
         let bytes = |op: &WriteOp| match op {
-            WriteOp::Put { key, value } => row_bytes(key, Some(value)),
-            WriteOp::Delete { key } => row_bytes(key, None),
+            WriteOp::Put { key, value } => pair_bytes(key, Some(value)),
+            WriteOp::Delete { key } => pair_bytes(key, None),
             WriteOp::DeleteRange { .. } => 0,
         };
         self.bytes + batch.ops.iter().map(bytes).sum::<usize>()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+        self.pairs.is_empty()
     }
 
     /// The row, if it was written here: none inside if it was deleted.
     pub fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
-        self.rows.get(key)
+        self.pairs.get(key)
     }
 
     /// Whether it will soon have to grow, and that would take long.
-    pub fn is_crowded(&self) -> bool {
-        self.rows.len() >= GROWN_ROWS && self.rows.capacity() - self.rows.len() < SPARE_ROWS
+    pub fn is_near_rehash(&self) -> bool {
+        self.pairs.len() >= LARGE_MAP_PAIRS && self.pairs.capacity() - self.pairs.len() < SPARE_CAPACITY_MIN
     }
 
     /// Takes all rows out. Leaves twice the room if it was crowded, and half if little of it was used.
     pub fn take(&mut self) -> Self {
-        let room = match self.rows.capacity() {
-            room if self.is_crowded() => 2 * room,
-            room if self.rows.len() < room / 4 => room / 2,
-            room => room,
+        let capacity = match self.pairs.capacity() {
+            capacity if self.is_near_rehash() => 2 * capacity,
+            capacity if self.pairs.len() < capacity / 4 => capacity / 2,
+            capacity => capacity,
         };
-        let rows = HashMap::with_capacity_and_hasher(room, RandomState::default());
-        std::mem::replace(self, Self { rows, bytes: 0 })
+        let pairs = HashMap::with_capacity_and_hasher(capacity, RandomState::default());
+        std::mem::replace(self, Self { pairs, bytes: 0 })
     }
 
     /// Applies a batch of point writes. Range deletes must bypass the cache.
@@ -143,24 +143,24 @@ impl RowMap {
         }
     }
 
-    fn insert(&mut self, key: Bytes, row: Option<Bytes>) {
-        let len = |row: &Option<Bytes>| row.as_ref().map_or(0, Bytes::len);
+    fn insert(&mut self, key: Bytes, value: Option<Bytes>) {
+        let len = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         let key_len = key.len();
-        self.bytes += key_len + len(&row) + ROW_OVERHEAD;
-        if let Some(old) = self.rows.insert(key.into(), row) {
-            self.bytes -= key_len + len(&old) + ROW_OVERHEAD;
+        self.bytes += key_len + len(&value) + PAIR_OVERHEAD_BYTES;
+        if let Some(old) = self.pairs.insert(key.into(), value) {
+            self.bytes -= key_len + len(&old) + PAIR_OVERHEAD_BYTES;
         }
     }
 
     /// All of it, in the order of keys: so it goes into a sorted list at the least cost.
-    pub fn batch(&self) -> rocksdb::WriteBatch {
-        let mut rows: Vec<_> = self.rows.iter().map(|(key, row)| (key.as_slice(), row)).collect();
-        rows.sort_unstable_by_key(|(key, _)| *key);
+    pub fn to_sorted_batch(&self) -> rocksdb::WriteBatch {
+        let mut pairs: Vec<_> = self.pairs.iter().map(|(key, value)| (key.as_slice(), value)).collect();
+        pairs.sort_unstable_by_key(|(key, _)| *key);
         // Growing, it would copy everything again and again.
         let mut batch = rocksdb::WriteBatch::with_capacity_bytes(self.bytes);
-        for (key, row) in rows {
-            match row {
-                Some(row) => batch.put(key, row),
+        for (key, value) in pairs {
+            match value {
+                Some(value) => batch.put(key, value),
                 None => batch.delete(key),
             }
         }
@@ -168,65 +168,65 @@ impl RowMap {
     }
 }
 
-impl Key {
+impl CacheKey {
     fn as_slice(&self) -> &[u8] {
         match self {
-            Self::Short { len, bytes } => &bytes[..usize::from(*len)],
-            Self::Long(bytes) => bytes,
+            Self::Inline { len, bytes } => &bytes[..usize::from(*len)],
+            Self::Heap(bytes) => bytes,
         }
     }
 }
 
-impl From<Bytes> for Key {
+impl From<Bytes> for CacheKey {
     fn from(key: Bytes) -> Self {
-        let mut bytes = [0u8; SHORT_BYTES];
+        let mut bytes = [0u8; INLINE_KEY_BYTES_MAX];
         match bytes.get_mut(..key.len()) {
-            Some(place) => {
-                place.copy_from_slice(&key);
-                Self::Short { len: key.len() as u8, bytes }
+            Some(prefix) => {
+                prefix.copy_from_slice(&key);
+                Self::Inline { len: key.len() as u8, bytes }
             }
-            None => Self::Long(Vec::from(key).into_boxed_slice()),
+            None => Self::Heap(Vec::from(key).into_boxed_slice()),
         }
     }
 }
 
 // Rows are looked for by bytes, so a key is equal and hashed as they are.
-impl Borrow<[u8]> for Key {
+impl Borrow<[u8]> for CacheKey {
     fn borrow(&self) -> &[u8] {
         self.as_slice()
     }
 }
 
-impl Hash for Key {
+impl Hash for CacheKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.as_slice().hash(state);
     }
 }
 
-impl PartialEq for Key {
+impl PartialEq for CacheKey {
     fn eq(&self, other: &Self) -> bool {
         self.as_slice() == other.as_slice()
     }
 }
 
-impl Eq for Key {}
+impl Eq for CacheKey {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_found_by_keys_of_any_length() {
+    fn keys_of_any_length_are_found() {
         let key = |len: usize| Bytes::from(vec![7; len]);
-        let mut rows = RowMap::default();
+        let mut generation = Generation::default();
         for version in [1u8, 2] {
             let mut batch = WriteBatch::default();
             (0..100).for_each(|len| batch.put(key(len), vec![version]));
-            rows.extend(batch);
+            generation.extend(batch);
         }
-        let taken = rows.take();
-        assert!(rows.is_empty() && rows.bytes() == 0);
-        assert_eq!(taken.batch().len(), 100);
+        let taken = generation.take();
+        assert!(generation.is_empty() && generation.bytes() == 0);
+        assert_eq!(taken.to_sorted_batch().len(), 100);
         for len in 0..100 {
             assert_eq!(taken.get(&key(len)), Some(&Some(Bytes::from(vec![2]))), "{len}");
         }
@@ -234,19 +234,22 @@ mod tests {
     }
 
     #[test]
-    fn a_large_map_is_replaced_before_it_grows_and_unused_room_is_given_back() {
-        let (mut map, mut taken) = (RowMap::default(), 0);
+    fn large_map_rotates_before_rehash_and_shrinks_when_idle() {
+        let (mut map, mut taken) = (Generation::default(), 0);
         for key in 0..100_000u32 {
-            let room = map.rows.capacity();
+            let capacity = map.pairs.capacity();
             map.insert(key.to_be_bytes().to_vec().into(), None);
-            assert!(room < GROWN_ROWS || map.rows.capacity() == room, "it has moved {room} rows");
-            if map.is_crowded() {
+            assert!(
+                capacity < LARGE_MAP_PAIRS || map.pairs.capacity() == capacity,
+                "it has moved {capacity} rows"
+            );
+            if map.is_near_rehash() {
                 map.take();
                 taken += 1;
             }
         }
         assert!(taken <= 4, "the room doubles, so not {taken} times");
         (0..10).for_each(|_| drop(map.take()));
-        assert!(map.rows.capacity() < SPARE_ROWS);
+        assert!(map.pairs.capacity() < SPARE_CAPACITY_MIN);
     }
 }

@@ -9,7 +9,7 @@ use flotilla_env::failpoints::failpoint;
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_types::MemberId;
-use flotilla_types::mutants::{self, Bug};
+use flotilla_types::mutants::{self, Mutant};
 use futures::{Stream, StreamExt, stream};
 use openraft::RPCTypes;
 use openraft::base::{BoxFuture, BoxStream};
@@ -21,122 +21,140 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Streaming;
 
-use super::peer_client::{PeerClient, PeerClients, malformed, rpc_error};
-use super::read_index_acks::follows;
+use super::peer_client::{PeerClient, PeerClients, network_error, rpc_error};
+use super::read_index_acks::accepts_leader;
 use crate::convert;
-use crate::group::heartbeat::moment_in;
+use crate::group::heartbeat::aligned_deadline;
 use crate::raft_types::{C, LogId};
 
-type Answer = Result<StreamAppendResult<C>, RPCError<C>>;
+type AppendResult = Result<StreamAppendResult<C>, RPCError<C>>;
 
 /// The requests without an answer.
 #[derive(Default)]
 struct InFlight {
-    sent: Mutex<VecDeque<Sent>>,
+    sent: Mutex<VecDeque<SentRequest>>,
     /// Tells that no entries are among them any more.
-    settled: Notify,
+    entries_acked: Notify,
 }
 
 /// One request on its way.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Sent {
+struct SentRequest {
     at: Instant,
     /// Whether it carries entries.
-    entries: bool,
+    has_entries: bool,
     /// The leader's term, and the request's number among all to the followers ([`super::read_index_acks`]).
     term: u64,
-    number: u64,
+    sequence: u64,
 }
 
 /// Between streams that get no answer.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// Opens a stream that carries `input`.
 pub(crate) async fn open<'s, S>(
-    link: &'s mut PeerClient,
+    peer_client: &'s mut PeerClient,
     input: S,
-) -> Result<BoxStream<'s, Answer>, RPCError<C>>
+) -> Result<BoxStream<'s, AppendResult>, RPCError<C>>
 where
     S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
 {
     // Also a sleep of no time lasts until the timer's next millisecond, and clients wait for a new leader's first stream.
-    if !link.pause.is_zero() {
-        tokio::time::sleep(PAUSE_MIN).await;
+    if !peer_client.backoff.is_zero() {
+        tokio::time::sleep(BACKOFF_MIN).await;
         // Who was away and is back answers a heartbeat.
-        let back = link.links.read_index_acks.heard(link.to);
-        let _ = tokio::time::timeout(link.pause.saturating_sub(PAUSE_MIN), back).await;
+        let peer_responded = peer_client.peers.read_index_acks.wait_for_ack(peer_client.target);
+        let _ = tokio::time::timeout(peer_client.backoff.saturating_sub(BACKOFF_MIN), peer_responded).await;
     }
-    link.pause = (link.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+    peer_client.backoff = (peer_client.backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
     let in_flight = Arc::new(InFlight::default());
     let sent = in_flight.clone();
     let stuck = Arc::new(AtomicBool::new(false));
-    let mut stalls = Stalls { same: None, count: 0, stuck: stuck.clone() };
+    let mut stall_detector = StallDetector { last_prev_log_id: None, count: 0, stuck: stuck.clone() };
     // The first message says only who speaks to whom: the first request may be long in coming.
-    let hello = pb::AppendRequest { route: Some(link.route().into()), ..pb::AppendRequest::default() };
-    let read_index_acks = link.links.read_index_acks.clone();
-    let input = without_mere_commits(input.inspect(move |request| stalls.see(request)), sent.clone());
+    let hello = pb::AppendRequest { route: Some(peer_client.route().into()), ..pb::AppendRequest::default() };
+    let read_index_acks = peer_client.peers.read_index_acks.clone();
+    let input = defer_commit_only_requests(
+        input.inspect(move |request| stall_detector.observe(request)),
+        sent.clone(),
+    );
     let outbound = stream::iter([hello]).chain(input.map(move |request| {
-        let (term, number) = (request.vote.leader_id.term, read_index_acks.number());
-        sent.push(Sent { at: Instant::now(), entries: !request.entries.is_empty(), term, number });
-        convert::append(&request, None)
+        let (term, sequence) = (request.vote.leader_id.term, read_index_acks.next_sequence());
+        sent.push(SentRequest {
+            at: Instant::now(),
+            has_entries: !request.entries.is_empty(),
+            term,
+            sequence,
+        });
+        convert::append_request_to_pb(&request, None)
     }));
     // HTTP/2 goes on sending when nobody listens any more, and all streams to a member draw from the same entries: those that an
     // abandoned one took would never be acknowledged.
-    let over = CancellationToken::new();
-    let (outbound, _over) = (outbound.take_until(over.clone().cancelled_owned()), over.drop_guard());
-    let patience = Duration::from_millis(link.timings().append_ms_max);
-    let patience = link.links.faults.choose(failpoint::EARLY_APPEND_TIMEOUT, patience, PAUSE_MIN);
-    let mut client = link.client(ConnectionClass::Append)?;
-    let late = link.timeout(RPCTypes::AppendEntries, patience);
+    let cancel = CancellationToken::new();
+    let (outbound, _cancel_on_drop) =
+        (outbound.take_until(cancel.clone().cancelled_owned()), cancel.drop_guard());
+    let timeout = Duration::from_millis(peer_client.timings().append_ms_max);
+    let timeout = peer_client.peers.faults.choose(failpoint::EARLY_APPEND_TIMEOUT, timeout, BACKOFF_MIN);
+    let mut client = peer_client.client(ConnectionClass::Append)?;
+    let timeout_error = peer_client.timeout_error(RPCTypes::AppendEntries, timeout);
     let opening: BoxFuture<'static, _> = Box::pin(async move { client.stream_append(outbound).await });
-    let opened = tokio::time::timeout(patience, opening).await;
+    let opened = tokio::time::timeout(timeout, opening).await;
     let inbound = match opened {
         Ok(opened) => opened.map_err(|status| rpc_error(&status))?.into_inner(),
-        Err(_) => return Err(late.into()),
+        Err(_) => return Err(timeout_error.into()),
     };
-    let (links, member) = (link.links.clone(), link.to);
-    let answers =
-        Answers { inbound, links, member, stuck, in_flight, patience, late, pause: &mut link.pause, _over };
-    Ok(stream::unfold(Some(answers), next).boxed())
+    let (peers, member) = (peer_client.peers.clone(), peer_client.target);
+    let replies = ReplyStream {
+        inbound,
+        peers,
+        member,
+        stuck,
+        in_flight,
+        timeout,
+        timeout_error,
+        backoff: &mut peer_client.backoff,
+        _cancel_on_drop,
+    };
+    Ok(stream::unfold(Some(replies), next_reply).boxed())
 }
 
 impl InFlight {
-    fn push(&self, sent: Sent) {
+    fn push(&self, sent: SentRequest) {
         self.sent.lock().push_back(sent);
     }
 
-    fn oldest(&self) -> Option<Sent> {
+    fn oldest(&self) -> Option<SentRequest> {
         self.sent.lock().front().copied()
     }
 
     /// The oldest has its answer.
-    fn pop(&self) -> Option<Sent> {
+    fn pop(&self) -> Option<SentRequest> {
         let mut sent = self.sent.lock();
-        let answered = sent.pop_front();
-        if answered.is_some_and(|sent| sent.entries) && !has_entries(&sent) {
-            self.settled.notify_waiters();
+        let acked = sent.pop_front();
+        if acked.is_some_and(|sent| sent.has_entries) && !has_entries(&sent) {
+            self.entries_acked.notify_waiters();
         }
-        answered
+        acked
     }
 
     /// Waits until all entries have their answers.
-    async fn settle(&self) {
-        let settled = self.settled.notified();
+    async fn wait_for_entry_acks(&self) {
+        let entries_acked = self.entries_acked.notified();
         if has_entries(&self.sent.lock()) {
-            settled.await;
+            entries_acked.await;
         }
     }
 }
 
-fn has_entries(sent: &VecDeque<Sent>) -> bool {
-    sent.iter().any(|sent| sent.entries)
+fn has_entries(sent: &VecDeque<SentRequest>) -> bool {
+    sent.iter().any(|sent| sent.has_entries)
 }
 
 /// Holds news of nothing but commits back while entries are on their way: the next entries say what is committed as well, and if none
 /// follow, the news go when the answer is there. openraft makes such a request after each commit, and with its answer it costs as much
 /// as one with entries. A stream that breaks loses nothing: entries without an answer are sent again, and the news with them.
-fn without_mere_commits<S>(
+fn defer_commit_only_requests<S>(
     input: S,
     in_flight: Arc<InFlight>,
 ) -> impl Stream<Item = AppendEntriesRequest<C>> + Send
@@ -149,7 +167,7 @@ where
             let next = tokio::select! {
                 biased;
                 next = input.next() => next,
-                () = in_flight.settle() => None,
+                () = in_flight.wait_for_entry_acks() => None,
             };
             let Some(next) = next else { break };
             request = next;
@@ -164,94 +182,101 @@ where
 /// everything. If that part of the log is purged meanwhile (the peer was given a snapshot instead), it finds nothing to
 /// send, and says nothing, for ever: the order to go on after the snapshot is never read. Ending the stream with a failure
 /// makes it read its orders anew. Found by the simulation: a follower that was never brought up to date.
-struct Stalls {
-    same: Option<LogId>,
+struct StallDetector {
+    last_prev_log_id: Option<LogId>,
     count: u32,
     stuck: Arc<AtomicBool>,
 }
 
-impl Stalls {
+impl StallDetector {
     /// A single request without entries before what is committed is a probe.
-    const MAX: u32 = 2;
+    const EMPTY_REQUESTS_MAX: u32 = 2;
 
-    fn see(&mut self, request: &AppendEntriesRequest<C>) {
-        let behind = request.entries.is_empty() && request.prev_log_id < request.leader_commit;
-        self.count = match behind {
-            true if self.same == request.prev_log_id => self.count + 1,
+    fn observe(&mut self, request: &AppendEntriesRequest<C>) {
+        let is_stalled = request.entries.is_empty() && request.prev_log_id < request.leader_commit;
+        self.count = match is_stalled {
+            true if self.last_prev_log_id == request.prev_log_id => self.count + 1,
             true => 1,
             false => 0,
         };
-        self.same = request.prev_log_id;
-        if self.count >= Self::MAX {
+        self.last_prev_log_id = request.prev_log_id;
+        if self.count >= Self::EMPTY_REQUESTS_MAX {
             self.stuck.store(true, Ordering::Relaxed);
         }
     }
 }
 
-struct Answers<'s> {
+struct ReplyStream<'s> {
     inbound: Streaming<pb::AppendReply>,
-    links: PeerClients,
+    peers: PeerClients,
     member: MemberId,
-    /// Set by [`Stalls`].
+    /// Set by [`StallDetector`].
     stuck: Arc<AtomicBool>,
     in_flight: Arc<InFlight>,
-    patience: Duration,
-    late: Timeout<C>,
-    pause: &'s mut Duration,
+    timeout: Duration,
+    timeout_error: Timeout<C>,
+    backoff: &'s mut Duration,
     /// Ends the requests.
-    _over: DropGuard,
+    _cancel_on_drop: DropGuard,
 }
 
 /// The next answer. After anything but a match the stream is over: openraft starts another.
-async fn next(answers: Option<Answers<'_>>) -> Option<(Answer, Option<Answers<'_>>)> {
-    let mut answers = answers?;
-    let answer = answers.receive().await?;
-    let go_on = matches!(answer, Ok(Ok(_)));
-    Some((answer, go_on.then_some(answers)))
+async fn next_reply(replies: Option<ReplyStream<'_>>) -> Option<(AppendResult, Option<ReplyStream<'_>>)> {
+    let mut replies = replies?;
+    let result = replies.receive().await?;
+    let should_continue = matches!(result, Ok(Ok(_)));
+    Some((result, should_continue.then_some(replies)))
 }
 
-impl Answers<'_> {
-    async fn receive(&mut self) -> Option<Answer> {
+impl ReplyStream<'_> {
+    async fn receive(&mut self) -> Option<AppendResult> {
         loop {
             let oldest = self.in_flight.oldest();
-            let idle = || moment_in(self.links.since, self.patience);
-            let deadline = oldest.map_or_else(idle, |sent| sent.at + self.patience);
+            let idle = || aligned_deadline(self.peers.heartbeat_origin, self.timeout);
+            let deadline = oldest.map_or_else(idle, |sent| sent.at + self.timeout);
             tokio::select! {
                 biased;
-                reply = self.inbound.message() => return self.take(reply),
+                reply = self.inbound.message() => return self.handle_reply(reply),
                 () = tokio::time::sleep_until(deadline) => {
                     // Only the oldest unanswered request counts: an idle stream may be silent for ever.
                     if oldest.is_some() && self.in_flight.oldest() == oldest {
-                        return Some(Err(self.late.clone().into()));
+                        return Some(Err(self.timeout_error.clone().into()));
                     }
                 }
             }
         }
     }
 
-    fn take(&mut self, reply: Result<Option<pb::AppendReply>, tonic::Status>) -> Option<Answer> {
+    fn handle_reply(
+        &mut self,
+        reply: Result<Option<pb::AppendReply>, tonic::Status>,
+    ) -> Option<AppendResult> {
         let sent = self.in_flight.pop();
         match reply {
             Ok(None) => None,
             Ok(Some(_))
                 if self.stuck.load(Ordering::Relaxed)
-                    || self.links.snapshot_progress.take_cut_off(self.member) =>
+                    || self.peers.snapshot_progress.take_abandoned(self.member) =>
             {
-                Some(Err(malformed("the entries to send were purged: what to send is asked anew")))
+                Some(Err(network_error("the entries to send were purged: what to send is asked anew")))
             }
             Ok(Some(reply)) => {
-                *self.pause = Duration::ZERO;
+                *self.backoff = Duration::ZERO;
                 let clock_ms = reply.clock_ms;
-                let answer = convert::append_reply_from(reply).map_err(malformed);
+                let result = convert::append_reply_from_pb(reply).map_err(network_error);
                 if let Some(sent) = sent {
-                    self.links.clocks.heard(self.member, clock_ms, sent.at);
-                    if matches!(&answer, Ok(answer) if follows(answer)) {
-                        let late = mutants::is(Bug::LateAnswerConfirms);
-                        let number = if late { self.links.read_index_acks.number() } else { sent.number };
-                        self.links.read_index_acks.answered(self.member, sent.term, number);
+                    self.peers.clocks.record(self.member, clock_ms, sent.at);
+                    if matches!(&result, Ok(result) if accepts_leader(result)) {
+                        let accept_late_reply = mutants::is_injected(Mutant::LateAckConfirmsRead);
+                        let sequence = if accept_late_reply {
+                            self.peers.read_index_acks.next_sequence()
+                        } else {
+                            sent.sequence
+                        };
+                        self.peers.read_index_acks.record(self.member, sent.term, sequence);
                     }
                 }
-                Some(answer)
+                Some(result)
             }
             Err(status) => Some(Err(rpc_error(&status))),
         }
@@ -264,14 +289,14 @@ mod tests {
     use crate::raft_types::{Entry, Payload};
 
     fn id(index: u64) -> LogId {
-        convert::log_id_from(&pb::LogId { term: 1, index })
+        convert::log_id_from_pb(&pb::LogId { term: 1, index })
     }
 
     /// What the leader sends after `prev`, of a log that is committed up to `committed`.
     fn request(prev: u64, entries: u64, committed: u64) -> AppendEntriesRequest<C> {
         let entry = |index| Entry { log_id: id(index), payload: Payload::Blank };
         AppendEntriesRequest {
-            vote: convert::vote_from(&pb::Vote { term: 1, committed: true, ..pb::Vote::default() }),
+            vote: convert::vote_from_pb(&pb::Vote { term: 1, committed: true, ..pb::Vote::default() }),
             prev_log_id: Some(id(prev)),
             entries: (prev + 1..=prev + entries).map(entry).collect(),
             leader_commit: Some(id(committed)),
@@ -280,19 +305,19 @@ mod tests {
 
     fn is_stuck(requests: &[AppendEntriesRequest<C>]) -> bool {
         let stuck = Arc::new(AtomicBool::new(false));
-        let mut stalls = Stalls { same: None, count: 0, stuck: stuck.clone() };
-        requests.iter().for_each(|request| stalls.see(request));
+        let mut stall_detector = StallDetector { last_prev_log_id: None, count: 0, stuck: stuck.clone() };
+        requests.iter().for_each(|request| stall_detector.observe(request));
         stuck.load(Ordering::Relaxed)
     }
 
     #[test]
-    fn a_stream_that_has_nothing_to_send_before_the_logs_end_is_stuck() {
+    fn repeated_empty_requests_behind_commit_are_a_stall() {
         assert!(is_stuck(&[request(140, 0, 208), request(140, 0, 209)]));
         assert!(is_stuck(&[request(130, 10, 150), request(140, 0, 208), request(140, 0, 209)]));
     }
 
     #[test]
-    fn a_probe_and_news_of_commits_at_the_logs_end_are_not() {
+    fn probe_and_commit_updates_are_not_a_stall() {
         assert!(!is_stuck(&[request(140, 0, 208)]), "a probe");
         assert!(
             !is_stuck(&[request(140, 0, 139), request(140, 0, 140), request(140, 0, 140)]),
@@ -302,18 +327,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn news_of_commits_wait_for_the_entries_on_their_way() {
+    async fn commit_only_requests_wait_for_in_flight_entries() {
         let in_flight = Arc::new(InFlight::default());
-        let sent = |number| Sent { at: Instant::now(), entries: true, term: 1, number };
+        let sent = |sequence| SentRequest { at: Instant::now(), has_entries: true, term: 1, sequence };
         let requests = [request(1, 2, 1), request(3, 0, 2), request(3, 1, 3), request(4, 0, 4)];
         let input = stream::iter(requests).chain(stream::pending()).boxed();
-        let mut going = without_mere_commits(input, in_flight.clone()).boxed();
-        assert_eq!(going.next().await.map(|request| request.entries.len()), Some(2));
+        let mut outbound = defer_commit_only_requests(input, in_flight.clone()).boxed();
+        assert_eq!(outbound.next().await.map(|request| request.entries.len()), Some(2));
         in_flight.push(sent(1));
-        let next = going.next().await.map(|request| request.entries.len());
+        let next = outbound.next().await.map(|request| request.entries.len());
         assert_eq!(next, Some(1), "the news before it are left out");
         in_flight.push(sent(2));
-        let mut last = going.next();
+        let mut last = outbound.next();
         assert!(futures::FutureExt::now_or_never(&mut last).is_none(), "nothing has its answer yet");
         in_flight.pop();
         in_flight.pop();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotilla_env::{Clock, Random};
 use flotilla_proto::raft_v1 as pb;
-use flotilla_types::mutants::{self, Bug};
+use flotilla_types::mutants::{self, Mutant};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
 use openraft::Snapshot;
@@ -19,11 +19,11 @@ use tonic::{Status, Streaming};
 
 use crate::blocking::blocking;
 use crate::convert;
-use crate::log::replica::next;
+use crate::log::replica::next_index;
 use crate::raft_types::{C, Raft, Runtime};
 use crate::state::erased::ErasedReplica;
-use crate::transport::read_index_acks::follows;
-use crate::transport::sst_staging::Stager;
+use crate::transport::read_index_acks::accepts_leader;
+use crate::transport::sst_staging::SstStager;
 
 /// Serves the Raft RPCs of one replica.
 pub(crate) struct GroupHandler {
@@ -35,55 +35,55 @@ pub(crate) struct GroupHandler {
     pub random: Arc<dyn Random>,
     /// Cancelled when the group shuts down: streams must not keep the server from stopping.
     pub stop: CancellationToken,
-    pub stager: Stager,
+    pub stager: SstStager,
     /// Held while a snapshot is received: one at a time.
-    pub receiving: tokio::sync::Semaphore,
-    pub chunk_patience: Duration,
-    pub heard: Heard,
+    pub snapshot_permit: tokio::sync::Semaphore,
+    pub chunk_timeout: Duration,
+    pub leader_contact: LastContact,
     /// When somebody last asked for a vote.
-    pub asked: Heard,
+    pub vote_requested: LastContact,
     /// How many streams have ended: with a leader's process all of its streams do.
-    pub ended: watch::Sender<u64>,
+    pub closed_streams: watch::Sender<u64>,
 }
 
 /// Counts a stream once it ends, however that comes.
-struct Ending(watch::Sender<u64>);
+struct StreamCloseGuard(watch::Sender<u64>);
 
-impl Drop for Ending {
+impl Drop for StreamCloseGuard {
     fn drop(&mut self) {
-        self.0.send_modify(|ended| *ended += 1);
+        self.0.send_modify(|count| *count += 1);
     }
 }
 
 /// When a leader was last heard and followed, or a candidate heard. openraft remembers a leader as long as it knows no better.
 #[derive(Clone, Default)]
-pub(crate) struct Heard(Arc<Mutex<Option<Instant>>>);
+pub(crate) struct LastContact(Arc<Mutex<Option<Instant>>>);
 
-impl Heard {
+impl LastContact {
     /// When that was; none if it never was.
     pub fn last(&self) -> Option<Instant> {
         *self.0.lock()
     }
 
     /// Whether that was at most so long ago.
-    pub fn within(&self, patience: Duration) -> bool {
-        self.last().is_some_and(|heard| heard.elapsed() <= patience)
+    pub fn is_within(&self, timeout: Duration) -> bool {
+        self.last().is_some_and(|at| at.elapsed() <= timeout)
     }
 
-    fn renew(&self) {
+    fn record(&self) {
         *self.0.lock() = Some(Instant::now());
     }
 
     /// Notes what an append was answered: all but the deposed are followed.
-    fn note(&self, answer: &StreamAppendResult<C>) {
-        if follows(answer) {
-            self.renew();
+    fn record_append(&self, result: &StreamAppendResult<C>) {
+        if accepts_leader(result) {
+            self.record();
         }
     }
 }
 
 /// Answers what fits to the log before it is there.
-fn hasty(
+fn mutant_ack_before_append(
     raft: Raft,
     requests: BoxStream<'static, AppendEntriesRequest<C>>,
 ) -> impl Stream<Item = Result<pb::AppendReply, Status>> {
@@ -95,25 +95,25 @@ fn hasty(
             let fits = previous.map(|id| id.index) <= raft.metrics().borrow_watched().last_log_index;
             if fits {
                 tokio::spawn(async move { raft.append_entries(request).await.is_ok() });
-                return Ok(convert::append_reply(&Ok(last), 0));
+                return Ok(convert::append_reply_to_pb(&Ok(last), 0));
             }
-            let response = raft.append_entries(request).await.map_err(stopped)?;
-            Ok(convert::append_reply(&response.into_stream_result(previous, last), 0))
+            let response = raft.append_entries(request).await.map_err(stopped_status)?;
+            Ok(convert::append_reply_to_pb(&response.into_stream_result(previous, last), 0))
         }
     })
 }
 
-fn stopped(error: impl std::fmt::Display) -> Status {
+fn stopped_status(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the replica has stopped: {error}"))
 }
 
 impl GroupHandler {
-    pub fn stream(
+    pub fn stream_append(
         &self,
         requests: BoxStream<'static, AppendEntriesRequest<C>>,
     ) -> BoxStream<'static, Result<pb::AppendReply, Status>> {
-        if mutants::is(Bug::AckBeforeQuorum) {
-            return hasty(self.raft.clone(), requests).boxed();
+        if mutants::is_injected(Mutant::AckBeforeQuorum) {
+            return mutant_ack_before_append(self.raft.clone(), requests).boxed();
         }
         // Both halves end with the group: openraft holds the requests in a task of its own.
         let requests = requests.take_until(self.stop.clone().cancelled_owned());
@@ -123,57 +123,58 @@ impl GroupHandler {
             replies
         };
         let replies = stream::once(Runtime::scope(self.random.next_u64(), open)).flatten();
-        let (heard, clock, ending) = (self.heard.clone(), self.clock.clone(), Ending(self.ended.clone()));
+        let (leader_contact, clock, close_guard) =
+            (self.leader_contact.clone(), self.clock.clone(), StreamCloseGuard(self.closed_streams.clone()));
         let replies = replies.map(move |reply| {
-            let _ending = &ending;
-            let answer = reply.map_err(stopped)?;
-            heard.note(&answer);
-            Ok(convert::append_reply(&answer, clock.now_ms()))
+            let _close_guard = &close_guard;
+            let result = reply.map_err(stopped_status)?;
+            leader_contact.record_append(&result);
+            Ok(convert::append_reply_to_pb(&result, clock.now_ms()))
         });
         replies.take_until(self.stop.clone().cancelled_owned()).boxed()
     }
 
     /// Writes the SSTs that the entries carry, so that the shared log writer only has to rename them.
     pub fn stage_ssts(&self, request: &mut pb::AppendRequest) {
-        for entry in request.entries.iter_mut().filter(|entry| !entry.table.is_empty()) {
-            entry.table = self.stager.stage(&**self.replica.dir().disk(), entry.table.clone());
+        for entry in request.entries.iter_mut().filter(|entry| !entry.sst.is_empty()) {
+            entry.sst = self.stager.stage(&**self.replica.dir().disk(), entry.sst.clone());
         }
     }
 
     pub async fn heartbeat(&self, request: AppendEntriesRequest<C>) -> Result<pb::AppendReply, Status> {
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        let response = self.raft.append_entries(request).await.map_err(stopped)?;
-        let answer = response.into_stream_result(previous, last);
-        self.heard.note(&answer);
-        Ok(convert::append_reply(&answer, self.clock.now_ms()))
+        let response = self.raft.append_entries(request).await.map_err(stopped_status)?;
+        let result = response.into_stream_result(previous, last);
+        self.leader_contact.record_append(&result);
+        Ok(convert::append_reply_to_pb(&result, self.clock.now_ms()))
     }
 
     /// Counts the end of a stream that this replica shared with others.
-    pub fn stream_ended(&self) {
-        drop(Ending(self.ended.clone()));
+    pub fn on_stream_closed(&self) {
+        drop(StreamCloseGuard(self.closed_streams.clone()));
     }
 
     pub async fn vote(&self, request: VoteRequest<C>, pre_vote: bool) -> Result<pb::VoteReply, Status> {
-        let asked = request.vote;
+        let requested_vote = request.vote;
         let response = match pre_vote {
             true => self.raft.pre_vote(request).await,
             false => {
-                self.asked.renew();
+                self.vote_requested.record();
                 self.raft.vote(request).await
             }
         };
-        let mut response = response.map_err(stopped)?;
-        let same_term = response.vote.leader_id.term == asked.leader_id.term;
-        if mutants::is(Bug::VotesTwice) && same_term && !pre_vote {
-            (response.vote, response.vote_granted) = (asked, true);
+        let mut response = response.map_err(stopped_status)?;
+        let same_term = response.vote.leader_id.term == requested_vote.leader_id.term;
+        if mutants::is_injected(Mutant::VotesTwice) && same_term && !pre_vote {
+            (response.vote, response.vote_granted) = (requested_vote, true);
         }
         Ok(pb::VoteReply {
-            vote: Some(convert::vote(&response.vote)),
+            vote: Some(convert::vote_to_pb(&response.vote)),
             granted: response.vote_granted,
-            last: response.last_log_id.as_ref().map(convert::log_id),
+            last_log_id: response.last_log_id.as_ref().map(convert::log_id_to_pb),
             clock_ms: self.clock.now_ms(),
-            unapplied: next(&response.last_log_id).saturating_sub(self.replica.applied_next()),
+            unapplied: next_index(&response.last_log_id).saturating_sub(self.replica.applied_next()),
         })
     }
 
@@ -181,7 +182,7 @@ impl GroupHandler {
         &self,
         request: TransferLeaderRequest<C>,
     ) -> Result<pb::TransferLeaderReply, Status> {
-        let accepted = self.raft.handle_transfer_leader(request).await.map_err(stopped)?;
+        let accepted = self.raft.handle_transfer_leader(request).await.map_err(stopped_status)?;
         Ok(pb::TransferLeaderReply {
             refusal: accepted.err().map(|error| error.to_string()).unwrap_or_default(),
         })
@@ -192,28 +193,28 @@ impl GroupHandler {
         begin: pb::SnapshotBegin,
         mut frames: Streaming<pb::SnapshotFrame>,
     ) -> Result<pb::SnapshotReply, Status> {
-        let Ok(_receiving) = self.receiving.try_acquire() else {
+        let Ok(_permit) = self.snapshot_permit.try_acquire() else {
             return Err(Status::aborted("another snapshot is being received"));
         };
-        let vote = begin.vote.as_ref().map(convert::vote_from);
+        let vote = begin.vote.as_ref().map(convert::vote_from_pb);
         let vote = vote.ok_or_else(|| Status::invalid_argument("the leader's vote is missing"))?;
-        let guard = self.replica.dir().guard(self.replica.dir().temporary());
+        let guard = self.replica.dir().guard(self.replica.dir().temp_path());
         let receive =
-            crate::transport::snapshot::recv::receive(guard, &begin, &mut frames, self.chunk_patience);
+            crate::transport::snapshot::recv::receive(guard, &begin, &mut frames, self.chunk_timeout);
         let data = tokio::select! {
             data = receive => data?,
-            () = self.stop.cancelled() => return Err(stopped("shut down")),
+            () = self.stop.cancelled() => return Err(stopped_status("shut down")),
         };
         blocking(|| self.replica.verify_snapshot(&data, &self.stop)).map_err(|error| {
             if self.stop.is_cancelled() {
-                return stopped("shut down");
+                return stopped_status("shut down");
             }
-            let error = crate::error::describe(&error);
+            let error = crate::error::error_chain(&error);
             tracing::error!(replica = %self.replica.id(), %error, "a received snapshot is refused");
             Status::data_loss(format!("the snapshot cannot be used: {error}"))
         })?;
         let snapshot = Snapshot { meta: data.meta.clone(), snapshot: data };
-        let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
-        Ok(pb::SnapshotReply { vote: Some(convert::vote(&response.vote)) })
+        let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped_status)?;
+        Ok(pb::SnapshotReply { vote: Some(convert::vote_to_pb(&response.vote)) })
     }
 }

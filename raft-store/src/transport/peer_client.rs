@@ -24,8 +24,8 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::clock_skew::Clocks;
-use super::read_index_acks::{ReadIndexAcks, follows};
+use super::clock_skew::PeerClocks;
+use super::read_index_acks::{ReadIndexAcks, accepts_leader};
 use super::snapshot_progress::SnapshotProgress;
 use crate::convert::{self, Route};
 use crate::group::options::RaftTimings;
@@ -42,26 +42,26 @@ pub(crate) type RaftClient = RaftServiceClient<GrpcService>;
 
 /// Where nodes are reached now, as far as this node was told. What a group's members remember of each other changes only with the
 /// consent of most of them, and openraft's links never hear of it.
-pub(crate) type Addresses = RwLock<BTreeMap<NodeId, String>>;
+pub(crate) type NodeAddresses = RwLock<BTreeMap<NodeId, String>>;
 
 /// Makes links to the other members of one replica's group.
 #[derive(Clone)]
 pub(crate) struct PeerClients {
     pub network: Arc<dyn Network>,
     pub cluster: ClusterId,
-    pub own: ReplicaId,
+    pub local: ReplicaId,
     pub timings: RaftTimings,
     /// Where the node's heartbeats count from.
-    pub since: Instant,
+    pub heartbeat_origin: Instant,
     /// Looked up for each new stream and call.
-    pub addresses: Arc<Addresses>,
+    pub addresses: Arc<NodeAddresses>,
     /// How fast snapshots go.
-    pub throttle: RateLimiter,
+    pub snapshot_limiter: RateLimiter,
     /// The ways of the node's heartbeats, and who runs them.
     pub heartbeat_senders: Arc<HeartbeatSenders>,
     pub spawner: Spawner,
     /// Where to note what the others' clocks show.
-    pub clocks: Arc<Clocks>,
+    pub clocks: Arc<PeerClocks>,
     /// Where to note who answers heartbeats and appends.
     pub read_index_acks: Arc<ReadIndexAcks>,
     /// Where to note who gets a snapshot.
@@ -70,8 +70,8 @@ pub(crate) struct PeerClients {
 }
 
 impl PeerClients {
-    pub fn link(&self, to: MemberId, peer: &Peer, heartbeat: bool) -> PeerClient {
-        PeerClient { links: self.clone(), to, peer: peer.clone(), heartbeat, pause: Duration::ZERO }
+    pub fn client_for(&self, target: MemberId, peer: &Peer, is_heartbeat: bool) -> PeerClient {
+        PeerClient { peers: self.clone(), target, peer: peer.clone(), is_heartbeat, backoff: Duration::ZERO }
     }
 }
 
@@ -79,39 +79,39 @@ impl RaftNetworkFactory<C> for PeerClients {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: MemberId, node: &Peer) -> PeerClient {
-        self.link(target, node, false)
+        self.client_for(target, node, false)
     }
 
     async fn new_heartbeat_client(&mut self, target: MemberId, node: &Peer) -> PeerClient {
-        self.link(target, node, true)
+        self.client_for(target, node, true)
     }
 }
 
 /// The way to one member.
 pub(crate) struct PeerClient {
-    pub links: PeerClients,
-    pub to: MemberId,
+    pub peers: PeerClients,
+    pub target: MemberId,
     pub peer: Peer,
     /// Whether it carries heartbeats only.
-    heartbeat: bool,
+    is_heartbeat: bool,
     /// To wait before the next stream. Grows with every stream that gets no answer: openraft's own backoff comes
     /// before the first request, but a peer that is not there refuses the stream before that.
-    pub pause: Duration,
+    pub backoff: Duration,
 }
 
 impl PeerClient {
     /// Where the member is reached now.
     pub fn address(&self) -> String {
-        let known = self.links.addresses.read().get(&self.peer.node).cloned();
+        let known = self.peers.addresses.read().get(&self.peer.node).cloned();
         known.unwrap_or_else(|| self.peer.address.clone())
     }
 
-    pub fn client(&self, lane: ConnectionClass) -> Result<RaftClient, Unreachable<C>> {
-        self.client_at(&self.address(), lane)
+    pub fn client(&self, class: ConnectionClass) -> Result<RaftClient, Unreachable<C>> {
+        self.client_at(&self.address(), class)
     }
 
-    pub fn client_at(&self, address: &str, lane: ConnectionClass) -> Result<RaftClient, Unreachable<C>> {
-        let service = self.links.network.connect(address, lane);
+    pub fn client_at(&self, address: &str, class: ConnectionClass) -> Result<RaftClient, Unreachable<C>> {
+        let service = self.peers.network.connect(address, class);
         let service = service.map_err(|error| Unreachable::new(&error))?;
         let client = RaftServiceClient::new(service);
         Ok(client
@@ -120,16 +120,16 @@ impl PeerClient {
     }
 
     pub fn timings(&self) -> &RaftTimings {
-        &self.links.timings
+        &self.peers.timings
     }
 
     pub fn route(&self) -> Route {
-        let to = ReplicaId { member: self.to, ..self.links.own };
-        Route { cluster: self.links.cluster, to, from: self.links.own.member }
+        let target = ReplicaId { member: self.target, ..self.peers.local };
+        Route { cluster: self.peers.cluster, to: target, from: self.peers.local.member }
     }
 
-    pub fn timeout(&self, action: RPCTypes, timeout: Duration) -> Timeout<C> {
-        Timeout { action, id: self.links.own.member, target: self.to, timeout }
+    pub fn timeout_error(&self, action: RPCTypes, timeout: Duration) -> Timeout<C> {
+        Timeout { action, id: self.peers.local.member, target: self.target, timeout }
     }
 
     async fn call<T>(
@@ -139,51 +139,51 @@ impl PeerClient {
         call: BoxFuture<'static, Result<tonic::Response<T>, Status>>,
     ) -> Result<T, RPCError<C>> {
         match tokio::time::timeout(timeout, call).await {
-            Ok(answer) => Ok(answer.map_err(|status| rpc_error(&status))?.into_inner()),
-            Err(_) => Err(self.timeout(action, timeout).into()),
+            Ok(result) => Ok(result.map_err(|status| rpc_error(&status))?.into_inner()),
+            Err(_) => Err(self.timeout_error(action, timeout).into()),
         }
     }
 
     fn vote_request(&self, rpc: &VoteRequest<C>, pre_vote: bool) -> pb::VoteRequest {
         pb::VoteRequest {
             route: Some(self.route().into()),
-            vote: Some(convert::vote(&rpc.vote)),
-            last: rpc.last_log_id.as_ref().map(convert::log_id),
+            vote: Some(convert::vote_to_pb(&rpc.vote)),
+            last_log_id: rpc.last_log_id.as_ref().map(convert::log_id_to_pb),
             leadership_transfer: rpc.leadership_transfer,
             pre_vote,
         }
     }
 
     /// The member's last entry, as it says. Nothing changes there.
-    pub async fn last_log(&self, term: u64, patience: Duration) -> Result<Option<LogId>, Status> {
+    pub async fn query_last_log_id(&self, term: u64, timeout: Duration) -> Result<Option<LogId>, Status> {
         // A vote that nobody asks for yet: whether it would be given or not, the last entry is answered.
-        let rpc = VoteRequest::<C>::new(Vote::new(term, self.links.own.member), None);
+        let rpc = VoteRequest::<C>::new(Vote::new(term, self.peers.local.member), None);
         let request = self.vote_request(&rpc, true);
         let client = self.client(ConnectionClass::Heartbeat);
         let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
         let call: BoxFuture<'static, _> = Box::pin(async move { client.vote(request).await });
-        let answer = tokio::time::timeout(patience, call).await;
-        let answer = answer.map_err(|_| Status::deadline_exceeded("no answer in time"))?;
-        Ok(answer?.into_inner().last.as_ref().map(convert::log_id_from))
+        let result = tokio::time::timeout(timeout, call).await;
+        let result = result.map_err(|_| Status::deadline_exceeded("no answer in time"))?;
+        Ok(result?.into_inner().last_log_id.as_ref().map(convert::log_id_from_pb))
     }
 
     /// The member's answer, and how many of its entries it has yet to apply.
-    pub async fn ask(
+    pub async fn request_vote(
         &self,
         rpc: VoteRequest<C>,
         pre_vote: bool,
     ) -> Result<(VoteResponse<C>, u64), RPCError<C>> {
         let request = self.vote_request(&rpc, pre_vote);
         let mut client = self.client(ConnectionClass::Heartbeat)?;
-        let timeout = Duration::from_millis(self.links.timings.election_ms_max);
-        let sent = Instant::now();
+        let timeout = Duration::from_millis(self.peers.timings.election_ms_max);
+        let sent_at = Instant::now();
         let reply =
             self.call(RPCTypes::Vote, timeout, Box::pin(async move { client.vote(request).await })).await?;
         // A write needs to know what time it is: the first ones must not wait for the new leader's first answers.
-        self.links.clocks.heard(self.to, reply.clock_ms, sent);
-        let vote = reply.vote.ok_or_else(|| malformed("a vote reply without a vote"))?;
-        let last = reply.last.as_ref().map(convert::log_id_from);
-        Ok((VoteResponse::new(convert::vote_from(&vote), last, reply.granted), reply.unapplied))
+        self.peers.clocks.record(self.target, reply.clock_ms, sent_at);
+        let vote = reply.vote.ok_or_else(|| network_error("a vote reply without a vote"))?;
+        let last = reply.last_log_id.as_ref().map(convert::log_id_from_pb);
+        Ok((VoteResponse::new(convert::vote_from_pb(&vote), last, reply.granted), reply.unapplied))
     }
 }
 
@@ -198,12 +198,12 @@ pub(crate) fn rpc_error(status: &Status) -> RPCError<C> {
 }
 
 fn status_text(status: &Status) -> String {
-    let cause = std::error::Error::source(status).map(crate::error::describe);
+    let cause = std::error::Error::source(status).map(crate::error::error_chain);
     format!("{}: {} {}", status.code(), status.message(), cause.unwrap_or_default())
 }
 
-pub(crate) fn malformed(what: impl ToString) -> RPCError<C> {
-    RPCError::Network(NetworkError::from_string(what))
+pub(crate) fn network_error(message: impl ToString) -> RPCError<C> {
+    RPCError::Network(NetworkError::from_string(message))
 }
 
 impl RaftNetworkV2<C> for PeerClient {
@@ -215,20 +215,20 @@ impl RaftNetworkV2<C> for PeerClient {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        let timeout = Duration::from_millis(self.links.timings.append_ms_max);
-        let late = self.timeout(RPCTypes::AppendEntries, timeout);
-        let (term, number) = (rpc.vote.leader_id.term, self.links.read_index_acks.number());
-        let sent = Instant::now();
-        let request = convert::append(&rpc, Some(self.route()));
-        let reply = Box::pin(crate::transport::coalesced_heartbeat::sender::ask(self, &request));
-        let reply = tokio::time::timeout(timeout, reply).await.map_err(|_| late)?;
+        let timeout = Duration::from_millis(self.peers.timings.append_ms_max);
+        let timeout_error = self.timeout_error(RPCTypes::AppendEntries, timeout);
+        let (term, sequence) = (rpc.vote.leader_id.term, self.peers.read_index_acks.next_sequence());
+        let sent_at = Instant::now();
+        let request = convert::append_request_to_pb(&rpc, Some(self.route()));
+        let reply = Box::pin(crate::transport::coalesced_heartbeat::sender::send_heartbeat(self, &request));
+        let reply = tokio::time::timeout(timeout, reply).await.map_err(|_| timeout_error)?;
         let reply = reply.map_err(|status| rpc_error(&status))?;
-        self.links.clocks.heard(self.to, reply.clock_ms, sent);
-        let answer = convert::append_reply_from(reply).map_err(malformed)?;
-        if follows(&answer) {
-            self.links.read_index_acks.answered(self.to, term, number);
+        self.peers.clocks.record(self.target, reply.clock_ms, sent_at);
+        let result = convert::append_reply_from_pb(reply).map_err(network_error)?;
+        if accepts_leader(&result) {
+            self.peers.read_index_acks.record(self.target, term, sequence);
         }
-        Ok(match answer {
+        Ok(match result {
             Ok(matched) if matched == last => AppendEntriesResponse::Success,
             Ok(matched) => AppendEntriesResponse::PartialSuccess(matched),
             Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
@@ -244,7 +244,7 @@ impl RaftNetworkV2<C> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
     {
-        match self.heartbeat {
+        match self.is_heartbeat {
             true => stream_append_sequential(self, input, option),
             false => Box::pin(super::append_stream::open(self, input)),
         }
@@ -255,7 +255,7 @@ impl RaftNetworkV2<C> for PeerClient {
         rpc: VoteRequest<C>,
         _option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        self.ask(rpc, false).await.map(|(answer, _)| answer)
+        self.request_vote(rpc, false).await.map(|(result, _)| result)
     }
 
     async fn pre_vote(
@@ -263,7 +263,7 @@ impl RaftNetworkV2<C> for PeerClient {
         rpc: VoteRequest<C>,
         _option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        self.ask(rpc, true).await.map(|(answer, _)| answer)
+        self.request_vote(rpc, true).await.map(|(result, _)| result)
     }
 
     async fn full_snapshot(
@@ -286,12 +286,12 @@ impl RaftNetworkV2<C> for PeerClient {
     ) -> Result<TransferLeaderResponse<C>, RPCError<C>> {
         let request = pb::TransferLeaderRequest {
             route: Some(self.route().into()),
-            from_leader: Some(convert::vote(request.from_leader())),
-            last: request.last_log_id().map(convert::log_id),
+            from_leader: Some(convert::vote_to_pb(request.from_leader())),
+            last_log_id: request.last_log_id().map(convert::log_id_to_pb),
             to_leader: request.to_node_id().get(),
         };
         let mut client = self.client(ConnectionClass::Heartbeat)?;
-        let timeout = Duration::from_millis(self.links.timings.election_ms_max);
+        let timeout = Duration::from_millis(self.peers.timings.election_ms_max);
         let reply = self
             .call(
                 RPCTypes::TransferLeader,
@@ -301,7 +301,7 @@ impl RaftNetworkV2<C> for PeerClient {
             .await?;
         match reply.refusal.as_str() {
             "" => Ok(Ok(())),
-            refusal => Err(malformed(refusal)),
+            refusal => Err(network_error(refusal)),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::identity::refuse_protocol;
+use flotilla_proto::identity::check_protocol;
 use flotilla_proto::raft_v1 as pb;
 use flotilla_proto::raft_v1::raft_service_server::{RaftService, RaftServiceServer};
 use flotilla_types::{ClusterId, MemberId, StateMachine};
@@ -29,7 +29,7 @@ pub struct RaftServer {
     cluster: ClusterId,
     groups: Arc<RwLock<BTreeMap<ReplicaId, Arc<GroupHandler>>>>,
     /// Whether the last replica has left. What is for all of them ends then: it would keep the server from stopping.
-    deserted: Arc<watch::Sender<bool>>,
+    is_empty: Arc<watch::Sender<bool>>,
 }
 
 impl std::fmt::Debug for RaftServer {
@@ -41,20 +41,20 @@ impl std::fmt::Debug for RaftServer {
 impl RaftServer {
     /// A server without groups. Requests from other clusters are refused.
     pub fn new(cluster: ClusterId) -> Self {
-        Self { cluster, groups: Arc::default(), deserted: Arc::default() }
+        Self { cluster, groups: Arc::default(), is_empty: Arc::default() }
     }
 
     /// Lets requests reach a group.
     pub fn register<M: StateMachine>(&self, group: &Group<M>) {
         self.groups.write().insert(group.id(), group.handler());
-        self.deserted.send_replace(false);
+        self.is_empty.send_replace(false);
     }
 
     /// Refuses requests to a replica from now on.
     pub fn unregister(&self, replica: ReplicaId) {
         let mut groups = self.groups.write();
         groups.remove(&replica);
-        self.deserted.send_replace(groups.is_empty());
+        self.is_empty.send_replace(groups.is_empty());
     }
 
     /// The replicas that requests can reach.
@@ -70,13 +70,13 @@ impl RaftServer {
     }
 
     /// The replica on the route, and who speaks.
-    fn find(&self, route: Option<pb::Route>) -> Result<(Arc<GroupHandler>, MemberId), Status> {
+    fn find_handler(&self, route: Option<pb::Route>) -> Result<(Arc<GroupHandler>, MemberId), Status> {
         let route = route.ok_or_else(|| Status::invalid_argument("route is missing"))?;
-        refuse_protocol(route.protocol).map_err(Status::failed_precondition)?;
+        check_protocol(route.protocol).map_err(Status::failed_precondition)?;
         let route = Route::from(route);
         if route.cluster != self.cluster {
-            let text = format!("this is cluster {}, not {}", self.cluster, route.cluster);
-            return Err(Status::failed_precondition(text));
+            let message = format!("this is cluster {}, not {}", self.cluster, route.cluster);
+            return Err(Status::failed_precondition(message));
         }
         let handler = self.groups.read().get(&route.to).cloned();
         let unknown = || Status::failed_precondition(format!("replica {} is not here", route.to));
@@ -84,32 +84,32 @@ impl RaftServer {
     }
 
     /// Who is to hear a heartbeat, and what Raft is told there.
-    pub(super) fn listener(&self, request: pb::AppendRequest) -> Result<Listener, Status> {
-        let (handler, from) = self.find(request.route)?;
-        check_from(request.vote.as_ref(), from)?;
+    pub(super) fn route_heartbeat(&self, request: pb::AppendRequest) -> Result<RoutedHeartbeat, Status> {
+        let (handler, from) = self.find_handler(request.route)?;
+        check_sender(request.vote.as_ref(), from)?;
         let replica = Route::from(request.route.unwrap_or_default()).to;
-        let request = convert::append_from(request);
+        let request = convert::append_request_from_pb(request);
         let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        Ok(Listener { replica, handler, request })
+        Ok(RoutedHeartbeat { replica, handler, request })
     }
 
     /// A stream has ended on which a replica heard heartbeats.
-    pub(super) fn stream_ended(&self, replica: ReplicaId) {
+    pub(super) fn on_stream_closed(&self, replica: ReplicaId) {
         if let Some(handler) = self.groups.read().get(&replica) {
-            handler.stream_ended();
+            handler.on_stream_closed();
         }
     }
 }
 
 /// Who is to hear a heartbeat, and what.
-pub(super) struct Listener {
+pub(super) struct RoutedHeartbeat {
     pub replica: ReplicaId,
     pub handler: Arc<GroupHandler>,
     pub request: AppendEntriesRequest<C>,
 }
 
 /// Members vote and lead for themselves only.
-fn check_from(vote: Option<&pb::Vote>, from: MemberId) -> Result<pb::Vote, Status> {
+fn check_sender(vote: Option<&pb::Vote>, from: MemberId) -> Result<pb::Vote, Status> {
     match vote {
         Some(vote) if vote.member == from.get() => Ok(*vote),
         Some(vote) => {
@@ -120,7 +120,7 @@ fn check_from(vote: Option<&pb::Vote>, from: MemberId) -> Result<pb::Vote, Statu
 }
 
 /// How long a stream may be open without saying whom it is for.
-pub(super) const HELLO_PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 type AppendReplies = BoxStream<'static, Result<pb::AppendReply, Status>>;
 type HeartbeatReplies = BoxStream<'static, Result<pb::HeartbeatReplies, Status>>;
@@ -138,18 +138,18 @@ impl RaftService for RaftServer {
         let mut requests = request.into_inner();
         // The answer's headers go out at once; who is meant comes with the first message.
         let replies = async move {
-            let hello = tokio::time::timeout(HELLO_PATIENCE, requests.message()).await;
+            let hello = tokio::time::timeout(HELLO_TIMEOUT, requests.message()).await;
             let hello = hello.map_err(|_| Status::deadline_exceeded("no route in time"))??;
-            let (handler, from) = server.find(hello.and_then(|hello| hello.route))?;
+            let (handler, from) = server.find_handler(hello.and_then(|hello| hello.route))?;
             // The stream ends at a request that cannot be read, and the leader starts another.
             let requests =
                 stream::unfold((requests, handler.clone()), move |(mut requests, handler)| async move {
                     let mut request = requests.message().await.ok()??;
-                    check_from(request.vote.as_ref(), from).ok()?;
+                    check_sender(request.vote.as_ref(), from).ok()?;
                     handler.stage_ssts(&mut request);
-                    Some((convert::append_from(request).ok()?, (requests, handler)))
+                    Some((convert::append_request_from_pb(request).ok()?, (requests, handler)))
                 });
-            Ok::<_, Status>(handler.stream(requests.boxed()))
+            Ok::<_, Status>(handler.stream_append(requests.boxed()))
         };
         Ok(Response::new(stream::once(replies).try_flatten().boxed()))
     }
@@ -159,16 +159,16 @@ impl RaftService for RaftServer {
         request: Request<Streaming<pb::Heartbeats>>,
     ) -> Result<Response<HeartbeatReplies>, Status> {
         let replies = HeartbeatReceiver::new(self.clone(), request.into_inner()).replies();
-        let mut deserted = self.deserted.subscribe();
-        let end = async move { drop(deserted.wait_for(|deserted| *deserted).await) };
+        let mut is_empty = self.is_empty.subscribe();
+        let end = async move { drop(is_empty.wait_for(|is_empty| *is_empty).await) };
         Ok(Response::new(replies.take_until(end).boxed()))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
         let request = request.into_inner();
-        let (handler, from) = self.find(request.route)?;
-        let vote = convert::vote_from(&check_from(request.vote.as_ref(), from)?);
-        let mut rpc = VoteRequest::new(vote, request.last.as_ref().map(convert::log_id_from));
+        let (handler, from) = self.find_handler(request.route)?;
+        let vote = convert::vote_from_pb(&check_sender(request.vote.as_ref(), from)?);
+        let mut rpc = VoteRequest::new(vote, request.last_log_id.as_ref().map(convert::log_id_from_pb));
         rpc.leadership_transfer = request.leadership_transfer;
         Ok(Response::new(handler.vote(rpc, request.pre_vote).await?))
     }
@@ -178,12 +178,12 @@ impl RaftService for RaftServer {
         request: Request<pb::TransferLeaderRequest>,
     ) -> Result<Response<pb::TransferLeaderReply>, Status> {
         let request = request.into_inner();
-        let (handler, from) = self.find(request.route)?;
-        let leader = convert::vote_from(&check_from(request.from_leader.as_ref(), from)?);
+        let (handler, from) = self.find_handler(request.route)?;
+        let leader = convert::vote_from_pb(&check_sender(request.from_leader.as_ref(), from)?);
         // The leader tells every member who shall follow it, not only that one.
-        let chosen = MemberId(request.to_leader);
-        let last = request.last.as_ref().map(convert::log_id_from);
-        let rpc = TransferLeaderRequest::new(leader, chosen, last);
+        let target = MemberId(request.to_leader);
+        let last = request.last_log_id.as_ref().map(convert::log_id_from_pb);
+        let rpc = TransferLeaderRequest::new(leader, target, last);
         Ok(Response::new(handler.transfer_leader(rpc).await?))
     }
 
@@ -192,14 +192,14 @@ impl RaftService for RaftServer {
         request: Request<Streaming<pb::SnapshotFrame>>,
     ) -> Result<Response<pb::SnapshotReply>, Status> {
         let mut frames = request.into_inner();
-        let first = tokio::time::timeout(HELLO_PATIENCE, frames.message()).await;
+        let first = tokio::time::timeout(HELLO_TIMEOUT, frames.message()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("no begin frame in time"))??;
         let first = first.and_then(|frame| frame.frame);
         let Some(pb::snapshot_frame::Frame::Begin(mut begin)) = first else {
             return Err(Status::invalid_argument("a snapshot starts with its begin frame"));
         };
-        let (handler, from) = self.find(begin.route.take())?;
-        check_from(begin.vote.as_ref(), from)?;
+        let (handler, from) = self.find_handler(begin.route.take())?;
+        check_sender(begin.vote.as_ref(), from)?;
         Ok(Response::new(handler.install_snapshot(begin, frames).await?))
     }
 }

@@ -10,28 +10,28 @@ use tokio::sync::Notify;
 /// Those of one replica.
 #[derive(Default)]
 pub(crate) struct SnapshotProgress {
-    snapshots: Mutex<BTreeMap<MemberId, Sent>>,
-    cut_off: Mutex<BTreeSet<MemberId>>,
+    snapshots: Mutex<BTreeMap<MemberId, SentSnapshot>>,
+    abandoned: Mutex<BTreeSet<MemberId>>,
     /// One of them has found that what it got cannot be used.
     pub refused: Notify,
 }
 
-struct Sent {
+struct SentSnapshot {
     /// The snapshot's last entry.
     index: u64,
     installed: bool,
 }
 
 /// A snapshot on its way. Dropped, it has failed.
-pub(crate) struct Sending<'a>(&'a SnapshotProgress, MemberId);
+pub(crate) struct TransferGuard<'a>(&'a SnapshotProgress, MemberId);
 
-impl Sending<'_> {
-    pub fn installed(self) {
+impl TransferGuard<'_> {
+    pub fn mark_installed(self) {
         self.0.snapshots.lock().entry(self.1).and_modify(|sent| sent.installed = true);
     }
 }
 
-impl Drop for Sending<'_> {
+impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         self.0.snapshots.lock().retain(|member, sent| *member != self.1 || sent.installed);
     }
@@ -39,10 +39,10 @@ impl Drop for Sending<'_> {
 
 impl SnapshotProgress {
     /// A snapshot that ends with entry `index` leaves for a member.
-    pub fn sending(&self, member: MemberId, index: u64) -> Sending<'_> {
-        self.cut_off.lock().remove(&member);
-        self.snapshots.lock().insert(member, Sent { index, installed: false });
-        Sending(self, member)
+    pub fn start_transfer(&self, member: MemberId, index: u64) -> TransferGuard<'_> {
+        self.abandoned.lock().remove(&member);
+        self.snapshots.lock().insert(member, SentSnapshot { index, installed: false });
+        TransferGuard(self, member)
     }
 
     /// Whether one is on its way to a member.
@@ -50,22 +50,22 @@ impl SnapshotProgress {
         self.snapshots.lock().get(&member).is_some_and(|sent| !sent.installed)
     }
 
-    /// The last entry of each member's snapshot. Forgets those that have theirs and are not `behind` any more.
-    pub fn snapshots(&self, behind: impl Fn(MemberId) -> bool) -> BTreeMap<MemberId, u64> {
+    /// The last entry of each member's snapshot. Forgets those that have theirs and are not `is_lagging` any more.
+    pub fn snapshot_indexes(&self, is_lagging: impl Fn(MemberId) -> bool) -> BTreeMap<MemberId, u64> {
         let mut snapshots = self.snapshots.lock();
-        snapshots.retain(|member, sent| !sent.installed || behind(*member));
+        snapshots.retain(|member, sent| !sent.installed || is_lagging(*member));
         snapshots.iter().map(|(member, sent)| (*member, sent.index)).collect()
     }
 
     /// Whatever is on its way to a member is to end: openraft purges nothing that a stream has yet to carry.
-    pub fn cut_off(&self, member: MemberId) {
+    pub fn abandon(&self, member: MemberId) {
         self.snapshots.lock().remove(&member);
-        self.cut_off.lock().insert(member);
+        self.abandoned.lock().insert(member);
     }
 
     /// Whether it is; said once.
-    pub fn take_cut_off(&self, member: MemberId) -> bool {
-        self.cut_off.lock().remove(&member)
+    pub fn take_abandoned(&self, member: MemberId) -> bool {
+        self.abandoned.lock().remove(&member)
     }
 }
 
@@ -76,14 +76,15 @@ mod tests {
     const MEMBER: MemberId = MemberId(2);
 
     #[test]
-    fn a_snapshot_is_remembered_until_it_fails_or_its_member_has_caught_up() {
+    fn snapshot_is_tracked_until_failed_or_caught_up() {
         let snapshot_progress = SnapshotProgress::default();
-        let index = |behind: bool| snapshot_progress.snapshots(|_| behind).get(&MEMBER).copied();
-        drop(snapshot_progress.sending(MEMBER, 10));
+        let index =
+            |is_lagging: bool| snapshot_progress.snapshot_indexes(|_| is_lagging).get(&MEMBER).copied();
+        drop(snapshot_progress.start_transfer(MEMBER, 10));
         assert_eq!(index(true), None);
-        let sending = snapshot_progress.sending(MEMBER, 10);
+        let transfer = snapshot_progress.start_transfer(MEMBER, 10);
         assert_eq!((index(false), snapshot_progress.is_sending(MEMBER)), (Some(10), true));
-        sending.installed();
+        transfer.mark_installed();
         assert_eq!([true, false, true].map(index), [Some(10), None, None]);
     }
 }

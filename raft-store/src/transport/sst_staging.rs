@@ -11,22 +11,22 @@ use crate::disk::Disk;
 
 /// The most SSTs that one replica stages at a time. Each write blocks a thread, even after the leader has
 /// timed out on a hung disk and opened another stream.
-const STAGING_MAX: usize = 16;
+const CONCURRENT_WRITES_MAX: usize = 16;
 
 /// Stages the incoming SSTs of one replica.
-pub(crate) struct Stager(Semaphore);
+pub(crate) struct SstStager(Semaphore);
 
-impl Default for Stager {
+impl Default for SstStager {
     fn default() -> Self {
-        Self(Semaphore::new(STAGING_MAX))
+        Self(Semaphore::new(CONCURRENT_WRITES_MAX))
     }
 }
 
-impl Stager {
+impl SstStager {
     /// Stages `sst` and returns the same bytes. At the limit, it leaves the write to the log writer.
     pub fn stage(&self, disk: &dyn Disk, sst: Bytes) -> Bytes {
         let Ok(_permit) = self.0.try_acquire() else { return sst };
-        blocking(|| disk.stage_table(sst))
+        blocking(|| disk.stage_sst(sst))
     }
 }
 
@@ -38,10 +38,10 @@ mod tests {
     #[test]
     fn staging_is_skipped_while_too_many_writes_are_in_flight() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let (disk, stager) = (RocksDisk::new(&RocksOptions::default()), Stager::default());
+        let (disk, stager) = (RocksDisk::new(&RocksOptions::default()), SstStager::default());
         let _log = disk.open_log(dir.path()).expect("a log");
         let files = || std::fs::read_dir(dir.path().join("tables")).expect("list").count();
-        let hung = stager.0.try_acquire_many(STAGING_MAX as u32).expect("all permits");
+        let hung = stager.0.try_acquire_many(CONCURRENT_WRITES_MAX as u32).expect("all permits");
         let skipped = stager.stage(&disk, "first".into());
         assert_eq!((&skipped[..], files()), (&b"first"[..], 0));
         drop(hung);

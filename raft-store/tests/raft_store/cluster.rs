@@ -4,33 +4,33 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flotilla_raft_store::test_machine::{APPEND, Answer, Command, PUT, Query, command, round_trips};
-use flotilla_raft_store::{Disk, GroupLimits, MemberError, ProposeError, ReadError};
+use flotilla_raft_store::test_machine::{APPEND, Command, PUT, Query, QueryResponse, command, round_trips};
+use flotilla_raft_store::{Disk, GroupLimits, MembershipError, ProposeError, ReadError};
 use flotilla_types::{MemberId, NodeId};
 
 use crate::common::disk::HookedDisk;
-use crate::common::{Cluster, PATIENCE, eventually};
+use crate::common::{Cluster, TEST_TIMEOUT, eventually};
 
-fn value(bytes: &'static [u8]) -> Answer {
-    Answer::Value(Some(bytes.into()))
+fn value(bytes: &'static [u8]) -> QueryResponse {
+    QueryResponse::Value(Some(bytes.into()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_are_read_and_followers_say_who_leads() {
+async fn writes_are_readable_and_followers_return_leader_hint() {
     let cluster = Cluster::start(3, GroupLimits::default()).await;
     assert!(round_trips(&command(APPEND, "a", "1")));
     assert_eq!(cluster.propose(command(APPEND, "a", "1")).await.applied, 1);
     assert_eq!(cluster.propose(command(APPEND, "a", "2")).await.bytes, 2);
     assert_eq!(cluster.read(Query::Get("a")).await, value(b"12"));
     let leader = cluster.leader().await;
-    let leading = Some((MemberId(leader.n), leader.peer()));
+    let leader_hint = Some((MemberId(leader.n), leader.peer()));
     for node in cluster.nodes.values().filter(|node| node.n != leader.n) {
-        node.group.wait_for_leader(PATIENCE).await.expect("a leader");
+        node.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
         let refused = node.group.propose(command(PUT, "a", "x")).await;
-        assert_eq!(refused, Err(ProposeError::NotLeader { leader: leading.clone() }));
+        assert_eq!(refused, Err(ProposeError::NotLeader { leader: leader_hint.clone() }));
         let refused = node.group.read(Query::Get("a")).await;
-        assert_eq!(refused, Err(ReadError::NotLeader { leader: leading.clone() }));
-        cluster.caught_up(node.n, leader.n).await;
+        assert_eq!(refused, Err(ReadError::NotLeader { leader: leader_hint.clone() }));
+        cluster.wait_caught_up(node.n, leader.n).await;
         assert_eq!(node.group.read_local(Query::Get("a")), Ok(value(b"12")));
     }
     let batch = vec![command(APPEND, "b", "1"), command(APPEND, "b", "2"), command(APPEND, "b", "3")];
@@ -42,7 +42,7 @@ async fn writes_are_read_and_followers_say_who_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_clients_share_entries() {
+async fn concurrent_proposals_share_log_entries() {
     let cluster = Cluster::start(3, GroupLimits::default()).await;
     cluster.propose(command(PUT, "warm", "up")).await;
     let group = cluster.leader().await.group.clone();
@@ -69,7 +69,7 @@ async fn many_clients_share_entries() {
 
 /// F13. A leader that waited for a disk, its own or another one, before it is heard would be deposed again and again.
 #[tokio::test(flavor = "multi_thread")]
-async fn syncs_of_100_ms_depose_nobody() {
+async fn slow_fsync_causes_no_election() {
     const WRITES: u32 = 15;
     let sync_ms = Arc::new(AtomicU64::new(0));
     let sync = {
@@ -84,14 +84,14 @@ async fn syncs_of_100_ms_depose_nobody() {
     cluster.propose(command(PUT, "warm", "up")).await;
     let leader = cluster.leader().await;
     for n in cluster.nodes.keys() {
-        cluster.caught_up(*n, leader.n).await;
+        cluster.wait_caught_up(*n, leader.n).await;
     }
     let terms = || cluster.nodes.values().map(|node| node.group.watch().borrow().term).collect::<Vec<u64>>();
     sync_ms.store(100, Ordering::Relaxed);
     // A starved machine elects as well, now and then. If syncs did it, no round would be without.
-    let mut is_calm = false;
+    let mut is_stable = false;
     for _ in 0..3 {
-        let (leader, before, began) = (cluster.leader().await, terms(), Instant::now());
+        let (leader, before, started) = (cluster.leader().await, terms(), Instant::now());
         let mut written = true;
         for _ in 0..WRITES {
             // Writers that come all the while: there is always a sync under way somewhere.
@@ -99,20 +99,23 @@ async fn syncs_of_100_ms_depose_nobody() {
                 (0..8).map(|writer| leader.group.propose(command(APPEND, &format!("key-{writer}"), "x")));
             written &= futures::future::join_all(writes).await.iter().all(Result::is_ok);
         }
-        let took = began.elapsed();
-        is_calm = written && terms() == before;
-        assert!(!is_calm || took >= WRITES * Duration::from_millis(100), "no disk was slow: {took:?}");
-        if is_calm {
+        let elapsed = started.elapsed();
+        is_stable = written && terms() == before;
+        assert!(
+            !is_stable || elapsed >= WRITES * Duration::from_millis(100),
+            "no disk was slow: {elapsed:?}"
+        );
+        if is_stable {
             break;
         }
     }
-    assert!(is_calm, "somebody was elected in every round");
+    assert!(is_stable, "somebody was elected in every round");
     sync_ms.store(0, Ordering::Relaxed);
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_dies_and_comes_back() {
+async fn killed_leader_is_replaced_and_catches_up() {
     let mut cluster = Cluster::start(3, GroupLimits::default()).await;
     cluster.propose(command(APPEND, "a", "1")).await;
     let first = cluster.leader().await.n;
@@ -122,13 +125,13 @@ async fn the_leader_dies_and_comes_back() {
     cluster.start_node(first).await;
     cluster.propose(command(APPEND, "a", "3")).await;
     let leader = cluster.leader().await.n;
-    cluster.caught_up(first, leader).await;
+    cluster.wait_caught_up(first, leader).await;
     assert_eq!(cluster.nodes[&first].group.read_local(Query::Get("a")), Ok(value(b"123")));
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_die_and_come_back_with_everything() {
+async fn full_cluster_restart_keeps_all_writes() {
     let mut cluster = Cluster::start(3, GroupLimits::default()).await;
     for n in 0..50 {
         cluster.propose(command(APPEND, "a", "x")).await;
@@ -140,14 +143,14 @@ async fn all_die_and_come_back_with_everything() {
     for n in 1..=3 {
         cluster.start_node(n).await;
     }
-    assert_eq!(cluster.read(Query::Count("key-")).await, Answer::Count(50));
+    assert_eq!(cluster.read(Query::Count("key-")).await, QueryResponse::Count(50));
     assert_eq!(cluster.propose(command(APPEND, "a", "x")).await.bytes, 51);
     cluster.stop().await;
 }
 
 /// First one that follows, then all of them at once. The group's members remember the old addresses only.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_have_moved_are_found() {
+async fn replication_resumes_after_address_change() {
     let mut cluster = Cluster::start(3, GroupLimits::default()).await;
     cluster.propose(command(PUT, "a", "1")).await;
     let follower = if cluster.leader().await.n == 1 { 2 } else { 1 };
@@ -160,19 +163,19 @@ async fn nodes_that_have_moved_are_found() {
             cluster.start_node(*n).await;
         }
         for node in cluster.nodes.values() {
-            node.store.know_addresses(cluster.addresses.iter().map(|(n, at)| (NodeId(*n), at.clone())));
+            node.store.update_addresses(cluster.addresses.iter().map(|(n, at)| (NodeId(*n), at.clone())));
         }
         cluster.propose(command(APPEND, "a", "2")).await;
         let leader = cluster.leader().await.n;
         for n in 1..=3 {
-            cluster.caught_up(n, leader).await;
+            cluster.wait_caught_up(n, leader).await;
         }
     }
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_polite_leader_hands_over() {
+async fn graceful_shutdown_transfers_leadership() {
     let mut cluster = Cluster::start(3, GroupLimits::default()).await;
     cluster.propose(command(PUT, "a", "1")).await;
     let old = cluster.leader().await.n;
@@ -191,7 +194,7 @@ async fn a_polite_leader_hands_over() {
     assert_eq!(next.group.transfer_leader(MemberId(next.n)).await, Ok(true));
     assert!(next.group.is_leader(), "it leads already");
     let refused = next.group.transfer_leader(MemberId(99)).await;
-    assert!(matches!(refused, Err(MemberError::Refused(_))), "{refused:?}");
+    assert!(matches!(refused, Err(MembershipError::Refused(_))), "{refused:?}");
     assert_eq!(next.group.transfer_leader(MemberId(other)).await, Ok(true));
     assert_eq!(cluster.leader().await.n, other);
     cluster.stop().await;
@@ -199,17 +202,17 @@ async fn a_polite_leader_hands_over() {
 
 /// Also one that led, or came to lead while the others died: Raft lets it believe so.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_is_cut_off_knows_no_leader() {
-    for led in [false, true] {
+async fn isolated_replica_reports_no_leader() {
+    for was_leader in [false, true] {
         let mut cluster = Cluster::start(3, GroupLimits::default()).await;
         cluster.propose(command(PUT, "a", "1")).await;
         let leader = cluster.leader().await.n;
-        let alone = *cluster.nodes.keys().find(|n| (**n == leader) == led).expect("one of three");
-        eventually("the leader is heard", || cluster.nodes[&alone].group.leader().is_some()).await;
-        for n in (1..=3).filter(|n| *n != alone) {
+        let isolated = *cluster.nodes.keys().find(|n| (**n == leader) == was_leader).expect("one of three");
+        eventually("the leader is heard", || cluster.nodes[&isolated].group.leader().is_some()).await;
+        for n in (1..=3).filter(|n| *n != isolated) {
             cluster.kill(n).await;
         }
-        let group = &cluster.nodes[&alone].group;
+        let group = &cluster.nodes[&isolated].group;
         eventually("nobody leads", || group.leader().is_none() && group.status().progress.leader.is_none())
             .await;
         cluster.stop().await;
@@ -217,7 +220,7 @@ async fn a_replica_that_is_cut_off_knows_no_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_that_no_replica_could_read_is_refused() {
+async fn undecodable_command_is_refused() {
     let cluster = Cluster::start(1, GroupLimits::default()).await;
     cluster.propose(command(PUT, "a", "1")).await;
     let nested = |depth: usize| {
@@ -235,7 +238,7 @@ async fn a_command_that_no_replica_could_read_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_of_members_that_nobody_ends_is_ended() {
+async fn abandoned_joint_membership_change_is_completed() {
     let mut cluster = Cluster::start(3, GroupLimits::default()).await;
     // No members are changed before the first ones are committed.
     cluster.propose(command(PUT, "a", "1")).await;
@@ -252,7 +255,7 @@ async fn a_change_of_members_that_nobody_ends_is_ended() {
         async move { group.change_members(two).await }
     });
     // Whoever asked for it dies between its two steps.
-    while !group.members().changing {
+    while !group.members().is_joint {
         assert!(!change.is_finished(), "it was never half-way");
         tokio::task::yield_now().await;
     }
@@ -260,7 +263,7 @@ async fn a_change_of_members_that_nobody_ends_is_ended() {
     cluster.start_node(other).await;
     eventually("the old members are out of it", || {
         let members = group.members();
-        !members.changing && members.voters.len() == 2
+        !members.is_joint && members.voters.len() == 2
     })
     .await;
     drop(group);

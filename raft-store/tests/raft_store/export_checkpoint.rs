@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use flotilla_raft_store::GroupLimits;
-use flotilla_raft_store::test_machine::{APPEND, Answer, Query, command};
+use flotilla_raft_store::test_machine::{APPEND, Query, QueryResponse, command};
 use flotilla_types::{Reader, StateMachine};
 
-use crate::common::{Node, PATIENCE, crash_image, eventually, single};
+use crate::common::{Node, TEST_TIMEOUT, crash_image, eventually, start_single_node};
 
-fn temporary(dir: &Path) -> Vec<PathBuf> {
+fn temp_dirs(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut stack = vec![dir.to_owned()];
     while let Some(dir) = stack.pop() {
@@ -21,33 +21,35 @@ fn temporary(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pin_keeps_its_moment_and_leaves_nothing_behind() {
+async fn export_checkpoint_is_stable_and_cleaned_up() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let limits = GroupLimits { snapshot_entries: 20, keep_entries: 5, ..GroupLimits::default() };
-    let node = single(dir.path(), &limits).await;
+    let node = start_single_node(dir.path(), &limits).await;
     for _ in 0..30 {
         node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
     }
-    let (pin, second) = (node.group.pin().expect("pins"), node.group.pin().expect("pins again"));
+    let (checkpoint, second) =
+        (node.group.export_checkpoint().expect("pins"), node.group.export_checkpoint().expect("pins again"));
     for _ in 0..100 {
         node.group.propose(command(APPEND, "a", "y")).await.expect("a write");
     }
-    let value =
-        |machine: &_, rows: &dyn Reader| StateMachine::query(machine, rows, Query::Get("a")).expect("reads");
-    assert_eq!(pin.read(value), Answer::Value(Some(vec![b'x'; 30].into())));
-    assert!(pin.index() >= 30 && pin.index() == second.index());
+    let value = |machine: &_, reader: &dyn Reader| {
+        StateMachine::query(machine, reader, Query::Get("a")).expect("reads")
+    };
+    assert_eq!(checkpoint.read(value), QueryResponse::Value(Some(vec![b'x'; 30].into())));
+    assert!(checkpoint.index() >= 30 && checkpoint.index() == second.index());
 
     // A crash with pins open: the next start removes them.
     let image = crash_image(dir.path());
-    assert!(temporary(image.path()).len() >= 2, "two pins, and perhaps a snapshot that is being built");
-    let again = Node::start(1, image.path(), None, &limits).await;
-    again.group.wait_for_leader(PATIENCE).await.expect("a leader");
-    assert_eq!(temporary(image.path()), Vec::<PathBuf>::new());
-    again.stop().await;
+    assert!(temp_dirs(image.path()).len() >= 2, "two pins, and perhaps a snapshot that is being built");
+    let restarted = Node::start(1, image.path(), None, &limits).await;
+    restarted.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
+    assert_eq!(temp_dirs(image.path()), Vec::<PathBuf>::new());
+    restarted.stop().await;
 
-    drop(pin);
-    assert_eq!(second.read(value), Answer::Value(Some(vec![b'x'; 30].into())), "pins are independent");
+    drop(checkpoint);
+    assert_eq!(second.read(value), QueryResponse::Value(Some(vec![b'x'; 30].into())), "pins are independent");
     drop(second);
-    eventually("the pins' files are gone", || temporary(dir.path()).is_empty()).await;
+    eventually("the pins' files are gone", || temp_dirs(dir.path()).is_empty()).await;
     node.stop().await;
 }

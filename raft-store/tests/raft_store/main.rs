@@ -2,7 +2,7 @@
 
 mod cluster;
 mod common;
-mod deposed;
+mod deposed_leader;
 mod export_checkpoint;
 mod log_reversion;
 mod rate;

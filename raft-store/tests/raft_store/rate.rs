@@ -8,11 +8,11 @@ use flotilla_raft_store::test_machine::{PUT, Query, command};
 
 use crate::common::Cluster;
 
-const TIME: Duration = Duration::from_secs(3);
+const DURATION: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement, not a test"]
-async fn rate() {
+async fn measure_throughput_rate() {
     let cluster = Cluster::start(3, GroupLimits::default()).await;
     cluster.propose(command(PUT, "warm", "up")).await;
     for clients in [1, 16, 64, 256] {
@@ -23,7 +23,7 @@ async fn rate() {
                 let group = group.clone();
                 tokio::spawn(async move {
                     let mut done = 0u64;
-                    while started.elapsed() < TIME {
+                    while started.elapsed() < DURATION {
                         if reads {
                             group.read(Query::Get("warm")).await.expect("a read");
                         } else {

@@ -4,58 +4,65 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use flotilla_raft_store::test_machine::{APPEND, Answer, BURY, PUT, Query, command, noise};
+use flotilla_raft_store::test_machine::{
+    APPEND, MARK_GARBAGE, PUT, Query, QueryResponse, command, incompressible_bytes,
+};
 use flotilla_raft_store::{Disk, GroupLimits, RocksDisk, RocksOptions};
 use flotilla_types::MemberId;
 
-use crate::common::{Cluster, Node, PATIENCE, crash_image, eventually, single};
+use crate::common::{Cluster, Node, TEST_TIMEOUT, crash_image, eventually, start_single_node};
 
 /// A snapshot every 20 entries, and only 5 entries kept: everything that can go wrong with snapshots does so often.
-fn tiny() -> GroupLimits {
-    GroupLimits { snapshot_entries: 20, keep_entries: 5, tail_bytes_max: 4096, ..GroupLimits::default() }
+fn tiny_limits() -> GroupLimits {
+    GroupLimits {
+        snapshot_entries: 20,
+        keep_entries: 5,
+        entry_cache_bytes_max: 4096,
+        ..GroupLimits::default()
+    }
 }
 
-async fn write_rows(cluster: &Cluster, name: &str, count: usize, bytes: usize) {
+async fn write_keys(cluster: &Cluster, name: &str, count: usize, bytes: usize) {
     for n in 0..count {
         cluster.propose(command(PUT, &format!("{name}-{n}"), vec![b'v'; bytes])).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_lags_behind_the_log_gets_a_snapshot() {
-    let mut cluster = Cluster::start(3, tiny()).await;
-    write_rows(&cluster, "before", 10, 100).await;
+async fn follower_behind_purged_log_gets_snapshot() {
+    let mut cluster = Cluster::start(3, tiny_limits()).await;
+    write_keys(&cluster, "before", 10, 100).await;
     let leader = cluster.leader().await.n;
     let lagging = *cluster.nodes.keys().find(|n| **n != leader).expect("a follower");
     cluster.kill(lagging).await;
-    write_rows(&cluster, "big", 60, 100_000).await;
+    write_keys(&cluster, "big", 60, 100_000).await;
     let leader = cluster.leader().await;
     eventually("the log is purged", || leader.group.status().purged > Some(40)).await;
     cluster.start_node(lagging).await;
-    cluster.caught_up(lagging, cluster.leader().await.n).await;
+    cluster.wait_caught_up(lagging, cluster.leader().await.n).await;
     let node = &cluster.nodes[&lagging];
     assert!(node.group.status().snapshot > Some(40), "{:?}", node.group.status());
-    assert_eq!(node.group.read_local(Query::Count("big")), Ok(Answer::Count(60)));
-    assert_eq!(node.group.read_local(Query::Count("before")), Ok(Answer::Count(10)));
+    assert_eq!(node.group.read_local(Query::Count("big")), Ok(QueryResponse::Count(60)));
+    assert_eq!(node.group.read_local(Query::Count("before")), Ok(QueryResponse::Count(10)));
     // What was installed survives, and can be sent on.
     cluster.kill(lagging).await;
     cluster.start_node(lagging).await;
     cluster.propose(command(PUT, "after", "x")).await;
-    cluster.caught_up(lagging, cluster.leader().await.n).await;
+    cluster.wait_caught_up(lagging, cluster.leader().await.n).await;
     let node = &cluster.nodes[&lagging];
-    assert_eq!(node.group.read_local(Query::Count("big")), Ok(Answer::Count(60)));
+    assert_eq!(node.group.read_local(Query::Count("big")), Ok(QueryResponse::Count(60)));
     cluster.stop().await;
 }
 
 /// Three voters with two megabytes that do not shrink, all of it in their snapshots; and a fourth node that is no member yet.
-async fn filled_and_a_stranger(limits: GroupLimits) -> Cluster {
+async fn filled_cluster_with_spare_node(limits: GroupLimits) -> Cluster {
     let mut cluster = Cluster::start(3, limits).await;
     for n in 0..20 {
-        cluster.propose(command(PUT, &format!("big-{n}"), noise(n, 100_000))).await;
+        cluster.propose(command(PUT, &format!("big-{n}"), incompressible_bytes(n, 100_000))).await;
     }
-    write_rows(&cluster, "small", 10, 10).await;
+    write_keys(&cluster, "small", 10, 10).await;
     for n in 1..=3 {
-        cluster.caught_up(n, cluster.leader().await.n).await;
+        cluster.wait_caught_up(n, cluster.leader().await.n).await;
         cluster.nodes[&n].group.snapshot_now().await.expect("a snapshot");
         eventually("the log is purged", || cluster.nodes[&n].group.status().purged > Some(0)).await;
     }
@@ -64,15 +71,15 @@ async fn filled_and_a_stranger(limits: GroupLimits) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_member_catches_up_while_clients_write() {
-    let cluster = filled_and_a_stranger(tiny()).await;
+async fn new_member_catches_up_under_writes() {
+    let cluster = filled_cluster_with_spare_node(tiny_limits()).await;
     // Two seconds for each, in which the leader builds many more.
-    cluster.nodes.values().for_each(|node| node.store.throttle_snapshots(1 << 20));
+    cluster.nodes.values().for_each(|node| node.store.set_snapshot_rate_limit(1 << 20));
     let (leader, new) = (cluster.leader().await, &cluster.nodes[&4]);
     leader.group.add_learner(MemberId(4), new.peer()).await.expect("a learner");
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while new.group.machine().applied() + 10 < leader.group.machine().applied() {
-        assert!(began.elapsed() < PATIENCE, "it never catches up: {:?}", new.group.status());
+        assert!(started.elapsed() < TEST_TIMEOUT, "it never catches up: {:?}", new.group.status());
         cluster.propose(command(PUT, "again", "x")).await;
     }
     eventually("the log is short again", || {
@@ -84,40 +91,43 @@ async fn a_new_member_catches_up_while_clients_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_group_keeps_its_log_for_a_member_that_is_away_for_a_moment() {
-    let limits = GroupLimits { snapshot_log_bytes: 100_000, ..tiny() };
+async fn large_group_retains_log_for_briefly_offline_member() {
+    let limits = GroupLimits { snapshot_log_bytes: 100_000, ..tiny_limits() };
     let mut cluster = Cluster::start(3, limits).await;
     for n in 0..40 {
-        cluster.propose(command(PUT, &format!("big-{n}"), noise(n, 100_000))).await;
+        cluster.propose(command(PUT, &format!("big-{n}"), incompressible_bytes(n, 100_000))).await;
     }
-    write_rows(&cluster, "before", 30, 10).await;
+    write_keys(&cluster, "before", 30, 10).await;
     let leader = cluster.leader().await.n;
-    let away = leader % 3 + 1;
-    cluster.caught_up(away, leader).await;
-    let had = cluster.nodes[&away].group.status().last_log;
-    let dir = cluster.dir(away).join("data").join(crate::common::replica(away).to_string());
+    let offline = leader % 3 + 1;
+    cluster.wait_caught_up(offline, leader).await;
+    let last_index = cluster.nodes[&offline].group.status().last_log;
+    let dir = cluster.dir(offline).join("data").join(crate::common::replica(offline).to_string());
     let database = || std::fs::read(dir.join("CURRENT")).expect("it names the database");
     let before = database();
-    cluster.kill(away).await;
-    write_rows(&cluster, "meanwhile", 100, 10).await;
+    cluster.kill(offline).await;
+    write_keys(&cluster, "meanwhile", 100, 10).await;
     let group = cluster.nodes[&leader].group.clone();
     group.snapshot_now().await.expect("a snapshot");
-    cluster.start_node(away).await;
-    cluster.caught_up(away, leader).await;
+    cluster.start_node(offline).await;
+    cluster.wait_caught_up(offline, leader).await;
     assert_eq!(database(), before, "it was sent a snapshot");
-    eventually("the log goes without another write", || group.status().purged > had.map(|had| had + 70))
-        .await;
+    eventually("the log goes without another write", || {
+        group.status().purged > last_index.map(|last_index| last_index + 70)
+    })
+    .await;
     drop(group);
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_is_not_kept_without_end_for_a_slow_snapshot() {
-    let cluster = filled_and_a_stranger(GroupLimits { snapshot_log_bytes: 100_000, ..tiny() }).await;
-    cluster.nodes.values().for_each(|node| node.store.throttle_snapshots(1));
+async fn log_retention_for_slow_snapshot_is_bounded() {
+    let cluster =
+        filled_cluster_with_spare_node(GroupLimits { snapshot_log_bytes: 100_000, ..tiny_limits() }).await;
+    cluster.nodes.values().for_each(|node| node.store.set_snapshot_rate_limit(1));
     let leader = cluster.leader().await;
     leader.group.add_learner(MemberId(4), cluster.nodes[&4].peer()).await.expect("a learner");
-    eventually("a snapshot is on its way", || leader.group.fills()).await;
+    eventually("a snapshot is on its way", || leader.group.is_catching_up_member()).await;
     let sent = leader.group.status().snapshot;
     for _ in 0..150 {
         cluster.propose(command(PUT, "again", vec![b'v'; 100_000])).await;
@@ -128,40 +138,39 @@ async fn a_log_is_not_kept_without_end_for_a_slow_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_snapshot_has_rotted_lets_another_one_send() {
-    let cluster = filled_and_a_stranger(tiny()).await;
-    let (rotten, new) = (cluster.leader().await, &cluster.nodes[&4]);
-    let dir = cluster.dir(rotten.n).join("data").join(crate::common::replica(rotten.n).to_string());
-    let inside =
-        |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+async fn leader_with_corrupt_snapshot_transfers_leadership() {
+    let cluster = filled_cluster_with_spare_node(tiny_limits()).await;
+    let (corrupt, new) = (cluster.leader().await, &cluster.nodes[&4]);
+    let dir = cluster.dir(corrupt.n).join("data").join(crate::common::replica(corrupt.n).to_string());
+    let list = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let large = |file: &PathBuf| file.metadata().is_ok_and(|file| file.len() > 500_000);
-    let tables =
-        inside(&dir).filter(|dir| dir.to_string_lossy().contains("/snapshot-")).flat_map(|dir| inside(&dir));
-    let table = tables.filter(|file| file.extension() == Some("sst".as_ref())).find(large).expect("a table");
-    let file = std::fs::File::options().write(true).open(table).expect("opens");
+    let ssts =
+        list(&dir).filter(|dir| dir.to_string_lossy().contains("/snapshot-")).flat_map(|dir| list(&dir));
+    let sst = ssts.filter(|file| file.extension() == Some("sst".as_ref())).find(large).expect("a table");
+    let file = std::fs::File::options().write(true).open(sst).expect("opens");
     file.write_all_at(&[0; 64], 250_000).expect("writes");
-    rotten.group.add_learner(MemberId(4), new.peer()).await.expect("a learner");
-    cluster.caught_up(4, rotten.n).await;
-    assert_eq!(new.group.read_local(Query::Count("big")), Ok(Answer::Count(20)));
-    assert!(!rotten.group.is_leader());
+    corrupt.group.add_learner(MemberId(4), new.peer()).await.expect("a learner");
+    cluster.wait_caught_up(4, corrupt.n).await;
+    assert_eq!(new.group.read_local(Query::Count("big")), Ok(QueryResponse::Count(20)));
+    assert!(!corrupt.group.is_leader());
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_is_never_purged_past_what_the_data_has_flushed() {
+async fn log_is_never_purged_past_flushed_data() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &tiny()).await;
+    let node = start_single_node(dir.path(), &tiny_limits()).await;
     for n in 0u64..250 {
         node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
         if n % 50 == 49 {
             // A crash now: the data's memory is gone, the log must reach back far enough.
             let image = crash_image(dir.path());
-            let again = Node::start(1, image.path(), Some(free_address()), &tiny()).await;
-            again.group.wait_for_leader(PATIENCE).await.expect("a leader");
-            eventually("it leads", || again.group.is_leader()).await;
-            let answer = again.group.read(Query::Get("a")).await.expect("a read");
-            assert_eq!(answer, Answer::Value(Some(vec![b'x'; n as usize + 1].into())));
-            again.stop().await;
+            let restarted = Node::start(1, image.path(), Some(free_address()), &tiny_limits()).await;
+            restarted.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
+            eventually("it leads", || restarted.group.is_leader()).await;
+            let result = restarted.group.read(Query::Get("a")).await.expect("a read");
+            assert_eq!(result, QueryResponse::Value(Some(vec![b'x'; n as usize + 1].into())));
+            restarted.stop().await;
         }
     }
     assert!(node.group.status().purged > Some(150), "{:?}", node.group.status());
@@ -173,9 +182,9 @@ fn free_address() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_come_and_go() {
-    let mut cluster = Cluster::start(3, tiny()).await;
-    write_rows(&cluster, "row", 50, 1000).await;
+async fn membership_change_replaces_leader_with_learner() {
+    let mut cluster = Cluster::start(3, tiny_limits()).await;
+    write_keys(&cluster, "row", 50, 1000).await;
     cluster.start_node(4).await;
     let leader = cluster.leader().await;
     leader.group.add_learner(MemberId(4), cluster.nodes[&4].peer()).await.expect("a learner");
@@ -187,55 +196,55 @@ async fn members_come_and_go() {
     let removed = leader.n;
     let voters = (1..=4).filter(|n| *n != removed).map(MemberId).collect();
     leader.group.change_members(voters).await.expect("the change");
-    let gone = cluster.nodes.remove(&removed).expect("the removed node");
-    write_rows(&cluster, "later", 10, 1000).await;
-    assert_eq!(cluster.read(Query::Count("later")).await, Answer::Count(10));
+    let removed_node = cluster.nodes.remove(&removed).expect("the removed node");
+    write_keys(&cluster, "later", 10, 1000).await;
+    assert_eq!(cluster.read(Query::Count("later")).await, QueryResponse::Count(10));
     assert_ne!(cluster.leader().await.n, removed);
     let members = cluster.leader().await.group.members();
     assert_eq!(members.voters.len(), 3);
-    assert!(members.learners.is_empty() && !members.changing, "{members:?}");
-    cluster.caught_up(4, cluster.leader().await.n).await;
-    assert_eq!(cluster.nodes[&4].group.read_local(Query::Count("row")), Ok(Answer::Count(50)));
-    gone.group.shutdown().await;
-    gone.store.destroy_replica(crate::common::replica(removed)).await.expect("destroy");
-    assert_eq!(gone.store.replicas().expect("list"), []);
+    assert!(members.learners.is_empty() && !members.is_joint, "{members:?}");
+    cluster.wait_caught_up(4, cluster.leader().await.n).await;
+    assert_eq!(cluster.nodes[&4].group.read_local(Query::Count("row")), Ok(QueryResponse::Count(50)));
+    removed_node.group.shutdown().await;
+    removed_node.store.destroy_replica(crate::common::replica(removed)).await.expect("destroy");
+    assert_eq!(removed_node.store.replicas().expect("list"), []);
     assert!(!cluster.dir(removed).join("data").join(crate::common::replica(removed).to_string()).exists());
-    gone.stop().await;
+    removed_node.stop().await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_is_swept_and_nothing_else() {
+async fn range_gc_deletes_only_garbage() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     let rows = |name: &str| (0..3000).map(|n| command(PUT, &format!("{name}/{n}"), "x")).collect();
     node.group.propose_many(rows("dead")).await.expect("rows");
     node.group.propose_many(rows("live")).await.expect("rows");
-    assert_eq!(node.group.read(Query::Count("dead/")).await, Ok(Answer::Count(3000)));
-    node.group.propose(command(BURY, "", "")).await.expect("a burial");
+    assert_eq!(node.group.read(Query::Count("dead/")).await, Ok(QueryResponse::Count(3000)));
+    node.group.propose(command(MARK_GARBAGE, "", "")).await.expect("a burial");
     eventually("the garbage is gone", || {
-        node.group.read_local(Query::Count("dead/")) == Ok(Answer::Count(0))
+        node.group.read_local(Query::Count("dead/")) == Ok(QueryResponse::Count(0))
     })
     .await;
-    assert_eq!(node.group.read(Query::Count("live/")).await, Ok(Answer::Count(3000)));
+    assert_eq!(node.group.read(Query::Count("live/")).await, Ok(QueryResponse::Count(3000)));
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_replicas_sweep_one_after_the_other() {
-    let limits = GroupLimits { sweep_in_turns_bytes: 0, ..GroupLimits::default() };
+async fn range_gc_is_staggered_on_large_replicas() {
+    let limits = GroupLimits { staggered_gc_bytes_min: 0, ..GroupLimits::default() };
     let cluster = Cluster::start(3, limits).await;
     cluster.propose(command(PUT, "dead/1", "x")).await;
     let leader = cluster.leader().await.n;
     for n in 1..=3 {
-        cluster.caught_up(n, leader).await;
+        cluster.wait_caught_up(n, leader).await;
     }
-    let buried = std::time::Instant::now();
-    cluster.propose(command(BURY, "", "")).await;
+    let marked_at = std::time::Instant::now();
+    cluster.propose(command(MARK_GARBAGE, "", "")).await;
     for n in 1..=3 {
         let rows = || cluster.nodes[&n].group.read_local(Query::Count("dead/"));
-        eventually("the garbage is gone", || rows() == Ok(Answer::Count(0))).await;
-        assert!(buried.elapsed().as_secs() >= n, "member {n} has not waited for its turn");
+        eventually("the garbage is gone", || rows() == Ok(QueryResponse::Count(0))).await;
+        assert!(marked_at.elapsed().as_secs() >= n, "member {n} has not waited for its turn");
     }
     cluster.stop().await;
 }
@@ -255,28 +264,31 @@ fn files(dir: &Path) -> BTreeMap<u64, u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_space_of_swept_rows_comes_back_on_an_idle_node() {
-    const ROW_BYTES: usize = 100_000;
+async fn range_gc_frees_disk_space_on_idle_node() {
+    const VALUE_BYTES: usize = 100_000;
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
-    for round in 0..50 {
-        let row = |n| command(PUT, &format!("dead/{n}"), noise(n, ROW_BYTES));
-        node.group.propose_many((round * 10..round * 10 + 10).map(row).collect()).await.expect("rows");
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
+    for iteration in 0..50 {
+        let row = |n| command(PUT, &format!("dead/{n}"), incompressible_bytes(n, VALUE_BYTES));
+        node.group
+            .propose_many((iteration * 10..iteration * 10 + 10).map(row).collect())
+            .await
+            .expect("rows");
     }
     node.group.propose(command(PUT, "live", "x")).await.expect("a row");
     // The snapshot holds the same files, and must not keep them.
     node.group.snapshot_now().await.expect("a flush");
     let bytes = || files(&dir.path().join("data")).values().sum::<u64>();
     let before = bytes();
-    assert!(before > 500 * ROW_BYTES as u64, "{before} bytes");
-    node.group.propose(command(BURY, "", "")).await.expect("a burial");
+    assert!(before > 500 * VALUE_BYTES as u64, "{before} bytes");
+    node.group.propose(command(MARK_GARBAGE, "", "")).await.expect("a burial");
     eventually("the space is back", || bytes() < before / 10).await;
-    assert_eq!(node.group.read(Query::Get("live")).await, Ok(Answer::Value(Some("x".into()))));
+    assert_eq!(node.group.read(Query::Get("live")).await, Ok(QueryResponse::Value(Some("x".into()))));
     node.stop().await;
 }
 
 /// The replica's live database, opened without what its log says.
-fn rows_on_disk(node_dir: &Path, prefix: &str) -> usize {
+fn keys_on_disk(node_dir: &Path, prefix: &str) -> usize {
     let replica_dir = node_dir.join("data").join(crate::common::replica(1).to_string());
     let data = RocksDisk::new(&RocksOptions::default()).open_data(&replica_dir.join("db-1")).expect("open");
     let start = format!("k{prefix}").into_bytes();
@@ -284,49 +296,50 @@ fn rows_on_disk(node_dir: &Path, prefix: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sweep_is_not_more_durable_than_what_made_the_garbage() {
+async fn range_gc_is_not_durable_before_its_cause() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     // Too few flushes for a merge: these rows go by the delete. Dropped tables are tested in `state/delete_files_in_range.rs`.
-    for round in 0..6 {
-        let rows = (0..3000).map(|n| command(PUT, &format!("dead/{round}-{n}"), vec![b'x'; 100])).collect();
+    for iteration in 0..6 {
+        let rows =
+            (0..3000).map(|n| command(PUT, &format!("dead/{iteration}-{n}"), vec![b'x'; 100])).collect();
         node.group.propose_many(rows).await.expect("rows");
         node.group.snapshot_now().await.expect("a flush");
     }
     node.group.propose(command(APPEND, "dead/0-7", "y")).await.expect("a write");
-    node.group.propose(command(BURY, "", "")).await.expect("a burial");
-    let gone = || node.group.read_local(Query::Count("dead/")) == Ok(Answer::Count(0));
-    eventually("the garbage is gone", gone).await;
+    node.group.propose(command(MARK_GARBAGE, "", "")).await.expect("a burial");
+    let is_deleted = || node.group.read_local(Query::Count("dead/")) == Ok(QueryResponse::Count(0));
+    eventually("the garbage is gone", is_deleted).await;
     let image = crash_image(dir.path());
     // What is applied again after the crash finds what it found before it.
-    assert_eq!(rows_on_disk(image.path(), "dead/"), 6 * 3000);
-    let again = Node::start(1, image.path(), Some(free_address()), &GroupLimits::default()).await;
-    eventually("it leads", || again.group.is_leader()).await;
-    again.group.read(Query::Get("a")).await.expect("a read");
-    assert_eq!(again.group.machine(), node.group.machine());
-    let gone = || again.group.read_local(Query::Count("dead/")) == Ok(Answer::Count(0));
-    eventually("the garbage is gone again", gone).await;
-    again.stop().await;
+    assert_eq!(keys_on_disk(image.path(), "dead/"), 6 * 3000);
+    let restarted = Node::start(1, image.path(), Some(free_address()), &GroupLimits::default()).await;
+    eventually("it leads", || restarted.group.is_leader()).await;
+    restarted.group.read(Query::Get("a")).await.expect("a read");
+    assert_eq!(restarted.group.machine(), node.group.machine());
+    let is_deleted = || restarted.group.read_local(Query::Count("dead/")) == Ok(QueryResponse::Count(0));
+    eventually("the garbage is gone again", is_deleted).await;
+    restarted.stop().await;
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_whose_removal_was_cut_short_does_no_harm() {
+async fn partially_removed_snapshot_is_cleaned_up_on_start() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     node.group.propose(command(PUT, "a", "1")).await.expect("a write");
     node.group.snapshot_now().await.expect("a snapshot");
     let started = std::time::Instant::now();
     node.group.snapshot_now().await.expect("nothing to do");
-    assert!(started.elapsed() < PATIENCE, "it waits for nothing");
+    assert!(started.elapsed() < TEST_TIMEOUT, "it waits for nothing");
     node.stop().await;
     let replica_dir = dir.path().join("data").join(crate::common::replica(1).to_string());
-    let cut = replica_dir.join("snapshot-1-1-1");
-    std::fs::create_dir_all(&cut).expect("create");
-    std::fs::write(cut.join("000007.sst"), "half").expect("write");
-    let again = Node::start(1, dir.path(), None, &GroupLimits::default()).await;
-    eventually("it leads", || again.group.is_leader()).await;
-    assert!(!cut.exists(), "what was being removed goes");
-    assert!(again.group.status().snapshot.is_some(), "the whole one stays");
-    again.stop().await;
+    let partial = replica_dir.join("snapshot-1-1-1");
+    std::fs::create_dir_all(&partial).expect("create");
+    std::fs::write(partial.join("000007.sst"), "half").expect("write");
+    let restarted = Node::start(1, dir.path(), None, &GroupLimits::default()).await;
+    eventually("it leads", || restarted.group.is_leader()).await;
+    assert!(!partial.exists(), "what was being removed goes");
+    assert!(restarted.group.status().snapshot.is_some(), "the whole one stays");
+    restarted.stop().await;
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotilla_env::Environment;
-use flotilla_raft_store::test_machine::{APPEND, Answer, FAIL, Kv, PANIC, PUT, Query, command};
+use flotilla_raft_store::test_machine::{APPEND, FAIL, PANIC, PUT, Query, QueryResponse, TestKv, command};
 use flotilla_raft_store::{
     Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, ReadError, ReplicaId, RocksDisk,
     RocksOptions, Role, Store, StoreError, StoreOptions,
@@ -15,16 +15,16 @@ use flotilla_raft_store::{
 use flotilla_types::{ClusterId, GroupId, MemberId, NodeId, WriteBatch};
 
 use crate::common::disk::HookedDisk;
-use crate::common::{CLUSTER, Node, PATIENCE, crash_image, eventually, replica, single};
+use crate::common::{CLUSTER, Node, TEST_TIMEOUT, crash_image, eventually, replica, start_single_node};
 
 fn open(dir: &Path) -> Result<Arc<Store>, StoreError> {
     Store::open(StoreOptions::new(dir, CLUSTER, NodeId(1)), &Environment::real())
 }
 
 /// A stopped node's directory with some commands in its log.
-async fn used() -> tempfile::TempDir {
+async fn populated_dir() -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     for _ in 0..100 {
         node.group.propose(command(APPEND, "a", vec![b'x'; 100])).await.expect("a write");
     }
@@ -33,19 +33,19 @@ async fn used() -> tempfile::TempDir {
 }
 
 /// The newest file of the log's WAL that holds anything.
-fn wal(dir: &Path) -> PathBuf {
+fn newest_wal(dir: &Path) -> PathBuf {
     let files = std::fs::read_dir(dir.join("log")).expect("list").map(|entry| entry.expect("entry").path());
     let logs = files.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
-    let filled = logs.filter(|path| path.metadata().expect("metadata").len() > 0);
-    filled.max().expect("a WAL")
+    let non_empty = logs.filter(|path| path.metadata().expect("metadata").len() > 0);
+    non_empty.max().expect("a WAL")
 }
 
 /// How far the file is filled: recycled files end in old bytes, new ones do not.
-fn filled(path: &Path) -> u64 {
+fn file_len(path: &Path) -> u64 {
     path.metadata().expect("metadata").len()
 }
 
-fn flip(path: &Path, at: u64) {
+fn flip_bit(path: &Path, at: u64) {
     let file = std::fs::File::options().read(true).write(true).open(path).expect("open");
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).expect("read");
@@ -53,7 +53,7 @@ fn flip(path: &Path, at: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_is_refused_to_others() {
+async fn locked_or_foreign_directory_is_refused() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let store = open(dir.path()).expect("a new directory");
     let identity = *store.identity();
@@ -64,7 +64,7 @@ async fn a_directory_is_refused_to_others() {
     let error = Store::open(other, &Environment::real()).expect_err("another node");
     assert!(error.to_string().contains("node 1") && error.to_string().contains("node 2"), "{error}");
     let other = StoreOptions::new(dir.path(), ClusterId(1), NodeId(1));
-    assert!(matches!(Store::open(other, &Environment::real()), Err(StoreError::Foreign { .. })));
+    assert!(matches!(Store::open(other, &Environment::real()), Err(StoreError::IdentityMismatch { .. })));
     assert_eq!(open(dir.path()).expect("its own").identity(), &identity);
     std::fs::remove_file(dir.path().join("identity")).expect("remove");
     assert!(matches!(open(dir.path()), Err(StoreError::Corrupt { .. })));
@@ -74,42 +74,42 @@ async fn a_directory_is_refused_to_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flip_in_the_middle_of_the_log_is_noticed() {
-    let dir = used().await;
-    let wal = wal(dir.path());
-    let size = filled(&wal);
+async fn bit_flip_in_wal_is_detected() {
+    let dir = populated_dir().await;
+    let wal = newest_wal(dir.path());
+    let size = file_len(&wal);
     for eighth in 1..8 {
         let image = crash_image(dir.path());
         let copy = image.path().join("log").join(wal.file_name().expect("a name"));
-        flip(&copy, size * eighth / 8);
+        flip_bit(&copy, size * eighth / 8);
         let error = open(image.path()).expect_err("rot");
-        assert!(matches!(error, StoreError::Rot { .. } | StoreError::Corrupt { .. }), "{error}");
+        assert!(matches!(error, StoreError::LogCorrupted { .. } | StoreError::Corrupt { .. }), "{error}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rot_is_noticed_where_a_power_cut_left_the_mark_behind() {
+async fn wal_corruption_is_detected_when_sync_marker_lags() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
-    let mark = std::fs::read(dir.path().join("mark")).expect("the mark");
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
+    let marker = std::fs::read(dir.path().join("mark")).expect("the mark");
     for _ in 0..100 {
         node.group.propose(command(PUT, "a", vec![b'x'; 3000])).await.expect("a write");
     }
     node.stop().await;
-    std::fs::write(dir.path().join("mark"), &mark).expect("write");
+    std::fs::write(dir.path().join("mark"), &marker).expect("write");
     open(crash_image(dir.path()).path()).expect("nothing is lost");
-    let wal = wal(dir.path());
+    let wal = newest_wal(dir.path());
     for eighth in 1..7 {
         let image = crash_image(dir.path());
         let copy = image.path().join("log").join(wal.file_name().expect("a name"));
-        flip(&copy, filled(&wal) * eighth / 8);
+        flip_bit(&copy, file_len(&wal) * eighth / 8);
         let error = open(image.path()).expect_err("rot");
         assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
     }
 }
 
 #[test]
-fn a_bad_record_is_torn_if_it_is_the_last_and_rotten_if_it_is_not() {
+fn bad_wal_record_is_corruption_unless_last() {
     for is_last in [true, false] {
         let dir = tempfile::tempdir().expect("temporary directory");
         let disk = RocksDisk::new(&RocksOptions::default());
@@ -121,18 +121,18 @@ fn a_bad_record_is_torn_if_it_is_the_last_and_rotten_if_it_is_not() {
             log.write(batch).expect("a write");
         };
         write("small", 10);
-        let end = filled(&wal(dir.path()));
+        let end = file_len(&newest_wal(dir.path()));
         // Of pieces in several blocks, of which the later ones stay sound.
         write("large", 100_000);
         if !is_last {
             write("later", 10);
         }
         drop(log);
-        flip(&wal(dir.path()), end + 100);
+        flip_bit(&newest_wal(dir.path()), end + 100);
         match open() {
             Ok(log) if is_last => {
-                let there = [b"small", b"large"].map(|key| log.get(key).expect("reads").is_some());
-                assert_eq!(there, [true, false]);
+                let present = [b"small", b"large"].map(|key| log.get(key).expect("reads").is_some());
+                assert_eq!(present, [true, false]);
             }
             Err(error) if !is_last => assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}"),
             Ok(_) => panic!("a write that was synced is gone"),
@@ -142,38 +142,43 @@ fn a_bad_record_is_torn_if_it_is_the_last_and_rotten_if_it_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_torn_tail_opens_and_a_lost_synced_one_does_not() {
+async fn torn_tail_opens_but_lost_synced_write_is_refused() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     for _ in 0..20 {
         node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
     }
     // The mark may lag after a power cut, and the log may then end in the middle of a record.
-    let mark = std::fs::read(dir.path().join("mark")).expect("the mark");
+    let marker = std::fs::read(dir.path().join("mark")).expect("the mark");
     for _ in 0..20 {
         node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
     }
     let image = crash_image(dir.path());
     node.stop().await;
-    let log = std::fs::File::options().write(true).open(wal(image.path())).expect("open");
-    let size = filled(&wal(image.path()));
+    let log = std::fs::File::options().write(true).open(newest_wal(image.path())).expect("open");
+    let size = file_len(&newest_wal(image.path()));
     log.set_len(size - 7).expect("truncate");
-    assert!(matches!(open(image.path()), Err(StoreError::Rot { .. })), "the mark says it was synced");
-    std::fs::write(image.path().join("mark"), &mark).expect("write");
-    let again = Node::start(1, image.path(), None, &GroupLimits::default()).await;
-    eventually("it leads", || again.group.is_leader()).await;
-    let Ok(Answer::Value(Some(value))) = again.group.read(Query::Get("a")).await else { panic!("no value") };
+    assert!(
+        matches!(open(image.path()), Err(StoreError::LogCorrupted { .. })),
+        "the mark says it was synced"
+    );
+    std::fs::write(image.path().join("mark"), &marker).expect("write");
+    let restarted = Node::start(1, image.path(), None, &GroupLimits::default()).await;
+    eventually("it leads", || restarted.group.is_leader()).await;
+    let Ok(QueryResponse::Value(Some(value))) = restarted.group.read(Query::Get("a")).await else {
+        panic!("no value")
+    };
     assert!((20..=40).contains(&value.len()), "{}", value.len());
-    again.stop().await;
+    restarted.stop().await;
 }
 
 /// The data may be ahead of a log that failed, as others commit what this disk does not take. That log begins anew behind the last
 /// snapshot, from which nobody could go on.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_begins_behind_the_last_snapshot_gets_another_one() {
+async fn data_ahead_of_log_triggers_snapshot_on_open() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let limits = GroupLimits { snapshot_entries: 30, ..GroupLimits::default() };
-    let node = single(dir.path(), &limits).await;
+    let node = start_single_node(dir.path(), &limits).await;
     let write = async |count: usize| {
         for _ in 0..count {
             node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
@@ -181,45 +186,47 @@ async fn a_log_that_begins_behind_the_last_snapshot_gets_another_one() {
     };
     write(35).await;
     eventually("there is a snapshot", || node.group.status().snapshot.is_some()).await;
-    let short = crash_image(dir.path());
+    let short_log_image = crash_image(dir.path());
     // Too few for another one to be due anyway.
     write(5).await;
     let applied = node.group.status().progress.applied;
     node.stop().await;
     std::fs::remove_dir_all(dir.path().join("log")).expect("remove");
     for part in ["log", "mark"] {
-        std::fs::rename(short.path().join(part), dir.path().join(part)).expect("rename");
+        std::fs::rename(short_log_image.path().join(part), dir.path().join(part)).expect("rename");
     }
-    let again = Node::start(1, dir.path(), None, &limits).await;
-    eventually("its log begins anew", || again.group.status().purged >= applied).await;
-    eventually("the snapshot reaches as far", || again.group.status().snapshot >= applied).await;
-    eventually("it leads", || again.group.is_leader()).await;
-    let Ok(Answer::Value(Some(value))) = again.group.read(Query::Get("a")).await else { panic!("no value") };
+    let restarted = Node::start(1, dir.path(), None, &limits).await;
+    eventually("its log begins anew", || restarted.group.status().purged >= applied).await;
+    eventually("the snapshot reaches as far", || restarted.group.status().snapshot >= applied).await;
+    eventually("it leads", || restarted.group.is_leader()).await;
+    let Ok(QueryResponse::Value(Some(value))) = restarted.group.read(Query::Get("a")).await else {
+        panic!("no value")
+    };
     assert_eq!(value.len(), 40);
-    again.stop().await;
+    restarted.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_acknowledged_survives_a_crash() {
+async fn acknowledged_writes_survive_crash() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     for _ in 0..100 {
         node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
     }
     let image = crash_image(dir.path());
-    let again = Node::start(1, image.path(), None, &GroupLimits::default()).await;
-    eventually("it leads", || again.group.is_leader()).await;
-    let answer = again.group.read(Query::Get("a")).await;
-    assert_eq!(answer, Ok(Answer::Value(Some(vec![b'x'; 100].into()))));
-    again.stop().await;
+    let restarted = Node::start(1, image.path(), None, &GroupLimits::default()).await;
+    eventually("it leads", || restarted.group.is_leader()).await;
+    let result = restarted.group.read(Query::Get("a")).await;
+    assert_eq!(result, Ok(QueryResponse::Value(Some(vec![b'x'; 100].into()))));
+    restarted.stop().await;
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_without_its_data_or_its_log_is_refused() {
+async fn replica_missing_data_or_log_is_refused() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let limits = GroupLimits { snapshot_entries: 10, keep_entries: 1, ..GroupLimits::default() };
-    let node = single(dir.path(), &limits).await;
+    let node = start_single_node(dir.path(), &limits).await;
     for _ in 0..50 {
         node.group.propose(command(APPEND, "a", "x")).await.expect("a write");
     }
@@ -228,7 +235,7 @@ async fn a_replica_without_its_data_or_its_log_is_refused() {
     let image = crash_image(dir.path());
     std::fs::remove_dir_all(image.path().join("data").join(replica(1).to_string())).expect("remove");
     let store = open(image.path()).expect("the store");
-    let options = || GroupOptions::<Kv>::new(replica(1), ());
+    let options = || GroupOptions::<TestKv>::new(replica(1), ());
     let env = Environment::real();
     let error = Group::open(options(), &store, &env).await.expect_err("no data");
     assert!(matches!(error, StoreError::Corrupt { .. }) && error.to_string().contains("g1-i1-m1"), "{error}");
@@ -242,21 +249,21 @@ async fn a_replica_without_its_data_or_its_log_is_refused() {
     std::fs::create_dir_all(&data).expect("create");
     let current = dir.path().join("data").join(replica(1).to_string()).join("CURRENT");
     std::fs::copy(current, data.join("CURRENT")).expect("copy");
-    let options = GroupOptions::<Kv>::new(replica(2), ());
+    let options = GroupOptions::<TestKv>::new(replica(2), ());
     let error = Group::open(options, &store, &env).await.expect_err("no log");
     assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn groups_share_a_log_and_nothing_else() {
+async fn groups_sharing_a_log_are_isolated() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     let env = Environment::real();
     let other = ReplicaId { gid: GroupId(2), ..replica(7) };
-    let options = || GroupOptions::<Kv>::new(other, ());
+    let options = || GroupOptions::<TestKv>::new(other, ());
     let group = Group::open(options(), &node.store, &env).await.expect("another group");
     assert!(
-        matches!(Group::open(options(), &node.store, &env).await, Err(StoreError::Open(id)) if id == other)
+        matches!(Group::open(options(), &node.store, &env).await, Err(StoreError::AlreadyOpen(id)) if id == other)
     );
     group.initialize([(MemberId(7), node.peer())].into()).await.expect("initialize");
     eventually("it leads", || group.is_leader()).await;
@@ -271,19 +278,19 @@ async fn groups_share_a_log_and_nothing_else() {
     drop(group);
     node.store.destroy_replica(other).await.expect("destroy");
     assert_eq!(node.store.replicas().expect("list"), [replica(1)]);
-    let answer = node.group.read(Query::Get("a")).await;
-    assert_eq!(answer, Ok(Answer::Value(Some(vec![b'1'; 30].into()))));
+    let result = node.group.read(Query::Get("a")).await;
+    assert_eq!(result, Ok(QueryResponse::Value(Some(vec![b'1'; 30].into()))));
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_panic_or_a_failure_in_apply_stops_the_replica_and_says_so() {
-    for (what, expected) in [(PANIC, "told to panic"), (FAIL, "told to fail")] {
+async fn apply_panic_or_error_stops_replica_with_reason() {
+    for (op, expected) in [(PANIC, "told to panic"), (FAIL, "told to fail")] {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let node = single(dir.path(), &GroupLimits::default()).await;
+        let node = start_single_node(dir.path(), &GroupLimits::default()).await;
         node.group.propose(command(APPEND, "a", "1")).await.expect("a write");
-        let answer = node.group.propose(command(what, "a", "")).await;
-        assert!(matches!(answer, Err(ProposeError::Unknown(_))), "{answer:?}");
+        let result = node.group.propose(command(op, "a", "")).await;
+        assert!(matches!(result, Err(ProposeError::Unknown(_))), "{result:?}");
         let reason = node.group.stopped().await;
         assert!(reason.contains(expected), "{reason}");
         assert_eq!(node.group.watch().borrow().role, Role::Stopped);
@@ -293,10 +300,10 @@ async fn a_panic_or_a_failure_in_apply_stops_the_replica_and_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_of_other_clusters_and_for_other_members_are_refused() {
+async fn misrouted_requests_are_refused() {
     use flotilla_proto::raft_v1 as pb;
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     let channel =
         tonic::transport::Endpoint::from_shared(format!("http://{}", node.address)).expect("address");
     let channel = channel.connect().await.expect("connect");
@@ -336,14 +343,14 @@ async fn requests_of_other_clusters_and_for_other_members_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_meets_rotten_rows_in_a_read_stops() {
+async fn corruption_during_read_stops_replica() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     node.group.propose(command(PUT, "a", "x")).await.expect("a write");
     assert!(!node.group.is_corrupt());
     let failed = node.group.read(Query::Fail).await.expect_err("rows that contradict themselves");
     assert!(failed.to_string().contains("told to fail"), "{failed}");
-    let reason = tokio::time::timeout(PATIENCE, node.group.stopped()).await.expect("it stops");
+    let reason = tokio::time::timeout(TEST_TIMEOUT, node.group.stopped()).await.expect("it stops");
     assert!(reason.contains("told to fail"), "{reason}");
     assert!(node.group.is_corrupt());
     assert_eq!(node.group.read(Query::Get("a")).await, Err(ReadError::Stopped));
@@ -351,7 +358,7 @@ async fn a_replica_that_meets_rotten_rows_in_a_read_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_cannot_be_written_stops_its_replicas_even_if_the_disk_recovers() {
+async fn log_write_failure_stops_replicas_permanently() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let fails = Arc::new(AtomicBool::new(false));
     let full = {
@@ -365,17 +372,17 @@ async fn a_log_that_cannot_be_written_stops_its_replicas_even_if_the_disk_recove
     options.disk = Arc::new(HookedDisk::new(full));
     let env = Environment::real();
     let store = Store::open(options, &env).expect("store");
-    let group = Group::<Kv>::open(GroupOptions::new(replica(1), ()), &store, &env).await.expect("group");
+    let group = Group::<TestKv>::open(GroupOptions::new(replica(1), ()), &store, &env).await.expect("group");
     let peer = Peer { node: NodeId(1), address: "127.0.0.1:1".to_owned() };
     group.initialize([(MemberId(1), peer)].into()).await.expect("initialize");
     eventually("it leads", || group.is_leader()).await;
     group.propose(command(APPEND, "a", "1")).await.expect("a write");
     fails.store(true, Ordering::Relaxed);
-    let answer = group.propose(command(APPEND, "a", "2")).await;
-    assert!(matches!(answer, Err(ProposeError::Unknown(_))), "{answer:?}");
+    let result = group.propose(command(APPEND, "a", "2")).await;
+    assert!(matches!(result, Err(ProposeError::Unknown(_))), "{result:?}");
     fails.store(false, Ordering::Relaxed);
     // The node learns it from the store: a replica that writes nothing would not.
-    let reason = tokio::time::timeout(PATIENCE, store.poisoned()).await.expect("the store says so");
+    let reason = tokio::time::timeout(TEST_TIMEOUT, store.poisoned()).await.expect("the store says so");
     assert!(reason.contains("no space left"), "{reason}");
     let reason = group.stopped().await;
     assert!(reason.contains("no space left"), "{reason}");
@@ -383,23 +390,23 @@ async fn a_log_that_cannot_be_written_stops_its_replicas_even_if_the_disk_recove
     group.shutdown().await;
     drop(group);
     let error =
-        Group::<Kv>::open(GroupOptions::new(replica(2), ()), &store, &env).await.expect_err("poisoned");
+        Group::<TestKv>::open(GroupOptions::new(replica(2), ()), &store, &env).await.expect_err("poisoned");
     assert!(error.to_string().contains("open replica"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_opens_again_in_the_same_process() {
+async fn replica_reopens_in_same_process() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let node = single(dir.path(), &GroupLimits::default()).await;
+    let node = start_single_node(dir.path(), &GroupLimits::default()).await;
     node.group.propose(command(APPEND, "a", "1")).await.expect("a write");
     let old = node.group.clone();
     old.shutdown().await;
     assert!(matches!(old.read_local(Query::Get("a")), Err(ReadError::Failed(_))));
-    let options = GroupOptions::<Kv>::new(replica(1), ());
-    let again = Group::open(options, &node.store, &Environment::real()).await.expect("open again");
-    eventually("it leads", || again.is_leader()).await;
-    assert_eq!(again.read(Query::Get("a")).await, Ok(Answer::Value(Some("1".into()))));
-    again.shutdown().await;
-    drop((again, old));
+    let options = GroupOptions::<TestKv>::new(replica(1), ());
+    let restarted = Group::open(options, &node.store, &Environment::real()).await.expect("open again");
+    eventually("it leads", || restarted.is_leader()).await;
+    assert_eq!(restarted.read(Query::Get("a")).await, Ok(QueryResponse::Value(Some("1".into()))));
+    restarted.shutdown().await;
+    drop((restarted, old));
     node.stop().await;
 }

@@ -58,7 +58,7 @@ pub enum Kind {
     ChangeReplicas(ChangeReplicas),
     /// A group's members are what the directory says.
     #[prost(message, tag = "21")]
-    Placed(Placed),
+    FinishReplicaChange(FinishReplicaChange),
     /// A node is to host nothing, or may host again.
     #[prost(message, tag = "22")]
     Drain(Drain),
@@ -201,7 +201,7 @@ pub struct Lock {
     pub ttl_ms: u64,
     /// The same request was sent before, and no answer came: it may arrive after this one.
     #[prost(bool, tag = "4")]
-    pub again: bool,
+    pub maybe_duplicate: bool,
 }
 
 /// Gives a lock back.
@@ -231,13 +231,13 @@ pub struct ChangeReplicas {
     #[prost(uint64, tag = "4")]
     pub remove: u64,
     /// Why.
-    #[prost(enumeration = "super::Cause", tag = "5")]
+    #[prost(enumeration = "super::ChangeCause", tag = "5")]
     pub cause: i32,
 }
 
 /// What a group's leader found: its voters, committed, with no learner beside them.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Placed {
+pub struct FinishReplicaChange {
     /// The group.
     #[prost(uint64, tag = "1")]
     pub gid: u64,

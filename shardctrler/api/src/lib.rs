@@ -5,13 +5,13 @@
 //! log or sent on the wire, so a tag must never change its meaning.
 
 pub mod command;
-mod directory;
 mod query;
+mod registry;
 mod response;
 pub mod settings;
 
 pub use command::Command;
-pub use directory::{Cause, Change, Directory, GroupRecord, GroupState, NodeRecord, Replica};
-pub use query::{Answer, ConfigAnswer, ControllerStatus, Query};
+pub use query::{ConfigLookup, ControllerStatus, Query, QueryResult};
+pub use registry::{ChangeCause, GroupRecord, GroupState, NodeRecord, Registry, Replica, ReplicaChange};
 pub use response::{Code, Response};
 pub use settings::ClusterSettings;

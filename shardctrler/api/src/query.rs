@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_cloud_migration_api::{File, Part, Record};
+use flotilla_cloud_migration_api::{DumpFile, Job, UploadedPart};
 use flotilla_types::{ConfigNum, ShardConfig};
 
-use super::Directory;
+use super::Registry;
 
 /// A read.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -13,7 +13,7 @@ pub enum Query {
     /// A configuration by number; none: the latest.
     Config(Option<ConfigNum>),
     /// The directory.
-    Directory,
+    Registry,
     /// Numbers for `GetStatus`.
     Status,
     /// A digest over every row.
@@ -28,26 +28,26 @@ pub enum Query {
 
 /// The answer to a [`Query`].
 #[derive(Clone, PartialEq, Debug)]
-pub enum Answer {
+pub enum QueryResult {
     /// `Config`.
-    Config(ConfigAnswer),
-    /// `Directory`.
-    Directory(std::sync::Arc<Directory>),
+    Config(ConfigLookup),
+    /// `Registry`.
+    Registry(std::sync::Arc<Registry>),
     /// `Status`.
     Status(ControllerStatus),
     /// `Digest`.
     Digest(u64),
     /// `Migrations`.
-    Migrations(std::sync::Arc<BTreeMap<u64, Record>>),
+    Migrations(std::sync::Arc<BTreeMap<u64, Job>>),
     /// `MigrationFiles`.
-    MigrationFiles(Vec<File>),
+    MigrationFiles(Vec<DumpFile>),
     /// `MigrationParts`.
-    MigrationParts(Vec<Part>),
+    MigrationParts(Vec<UploadedPart>),
 }
 
 /// What there is to say of a configuration number.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ConfigAnswer {
+pub enum ConfigLookup {
     /// Here it is.
     Found(ShardConfig),
     /// The latest is this one (0 also before the cluster's birth, when there is none at all).

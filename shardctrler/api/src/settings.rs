@@ -45,7 +45,7 @@ pub struct Setting {
     /// As it is typed.
     pub name: &'static str,
     /// What it is, for people.
-    pub about: &'static str,
+    pub description: &'static str,
     /// The least and the greatest value.
     pub range: (u64, u64),
     get: fn(&ClusterSettings) -> Option<u64>,
@@ -56,70 +56,70 @@ pub struct Setting {
 pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "move-bytes-per-second",
-        about: "how fast each node pulls moving shards, all together; 0: as fast as it can",
+        description: "how fast each node pulls moving shards, all together; 0: as fast as it can",
         range: (0, u64::MAX),
         get: |settings| settings.move_bytes_per_second,
         set: |settings, value| settings.move_bytes_per_second = value,
     },
     Setting {
         name: "moves-max",
-        about: "how many shards each node pulls at a time",
+        description: "how many shards each node pulls at a time",
         range: (1, 1024),
         get: |settings| settings.moves_max,
         set: |settings, value| settings.moves_max = value,
     },
     Setting {
         name: "auto-rebalance",
-        about: "1: move shards by weight when groups are too unequal; 0: only on request",
+        description: "1: move shards by weight when groups are too unequal; 0: only on request",
         range: (0, 1),
         get: |settings| settings.auto_rebalance,
         set: |settings, value| settings.auto_rebalance = value,
     },
     Setting {
         name: "rebalance-tolerance-percent",
-        about: "how much heavier than the average a group may be before shards leave it",
+        description: "how much heavier than the average a group may be before shards leave it",
         range: (1, 1000),
         get: |settings| settings.rebalance_tolerance_percent,
         set: |settings, value| settings.rebalance_tolerance_percent = value,
     },
     Setting {
         name: "rebalance-pause-seconds",
-        about: "how long to wait after a change before shards move by themselves",
+        description: "how long to wait after a change before shards move by themselves",
         range: (1, 86_400),
         get: |settings| settings.rebalance_pause_seconds,
         set: |settings, value| settings.rebalance_pause_seconds = value,
     },
     Setting {
         name: "node-lost-after-ms",
-        about: "how long a node may be silent, or a replica stopped, before replicas are placed elsewhere, at least 8000; 0: for ever",
+        description: "how long a node may be silent, or a replica stopped, before replicas are placed elsewhere, at least 8000; 0: for ever",
         range: (0, u64::MAX),
         get: |settings| settings.node_lost_after_ms,
         set: |settings, value| settings.node_lost_after_ms = value,
     },
     Setting {
         name: "replica-changes-max",
-        about: "how many groups may be changing their replicas by themselves at a time; 0: none",
+        description: "how many groups may be changing their replicas by themselves at a time; 0: none",
         range: (0, 1024),
         get: |settings| settings.replica_changes_max,
         set: |settings, value| settings.replica_changes_max = value,
     },
     Setting {
         name: "balance-leaders-after-ms",
-        about: "how long leaders must have been unevenly spread before one is moved; 0: they stay",
+        description: "how long leaders must have been unevenly spread before one is moved; 0: they stay",
         range: (0, u64::MAX),
         get: |settings| settings.balance_leaders_after_ms,
         set: |settings, value| settings.balance_leaders_after_ms = value,
     },
     Setting {
         name: "snapshot-bytes-per-second",
-        about: "how fast each node sends snapshots to replicas, all together; 0: as fast as it can",
+        description: "how fast each node sends snapshots to replicas, all together; 0: as fast as it can",
         range: (0, u64::MAX),
         get: |settings| settings.snapshot_bytes_per_second,
         set: |settings, value| settings.snapshot_bytes_per_second = value,
     },
     Setting {
         name: "balance-replicas-after-ms",
-        about: "how long nodes must have hosted unequally many replicas before one is moved; 0: they stay",
+        description: "how long nodes must have hosted unequally many replicas before one is moved; 0: they stay",
         range: (0, u64::MAX),
         get: |settings| settings.balance_replicas_after_ms,
         set: |settings, value| settings.balance_replicas_after_ms = value,
@@ -128,29 +128,24 @@ pub const SETTINGS: &[Setting] = &[
 
 impl Setting {
     /// The setting of that name.
-    pub fn named(name: &str) -> Option<&'static Self> {
+    pub fn from_name(name: &str) -> Option<&'static Self> {
         SETTINGS.iter().find(|setting| setting.name == name)
     }
 
     /// Its value; none: each node's own.
-    pub fn of(&self, settings: &ClusterSettings) -> Option<u64> {
+    pub fn value(&self, settings: &ClusterSettings) -> Option<u64> {
         (self.get)(settings)
     }
 
     /// Changes it, if the text is a value for it; `default` leaves it to each node again.
-    pub fn change(&self, settings: &mut ClusterSettings, text: &str) -> Result<(), String> {
-        let (least, greatest) = self.range;
+    pub fn set_from_str(&self, settings: &mut ClusterSettings, text: &str) -> Result<(), String> {
+        let (min, max) = self.range;
         let value = match text {
             "default" => None,
-            text => Some(text.parse().ok().filter(|value| (least..=greatest).contains(value)).ok_or_else(
-                || {
-                    let short: String = text.chars().take(40).collect();
-                    format!(
-                        "{}: {short:?} is no number from {least} to {greatest}, nor \"default\"",
-                        self.name
-                    )
-                },
-            )?),
+            text => Some(text.parse().ok().filter(|value| (min..=max).contains(value)).ok_or_else(|| {
+                let short: String = text.chars().take(40).collect();
+                format!("{}: {short:?} is no number from {min} to {max}, nor \"default\"", self.name)
+            })?),
         };
         if let ("node-lost-after-ms", Some(ms @ 1..NODE_LOST_AFTER_MS_MIN)) = (self.name, value) {
             return Err(format!(
@@ -170,27 +165,27 @@ mod tests {
 
     #[test]
     fn node_lost_after_ms_is_zero_or_at_least_the_minimum() {
-        let setting = Setting::named("node-lost-after-ms").expect("it exists");
-        let accepts = |value| setting.change(&mut ClusterSettings::default(), value).is_ok();
+        let setting = Setting::from_name("node-lost-after-ms").expect("it exists");
+        let accepts = |value| setting.set_from_str(&mut ClusterSettings::default(), value).is_ok();
         assert!(["0", "8000", "600000", "default"].into_iter().all(accepts));
         assert!(!accepts("1") && !accepts("7999"));
     }
 
     #[test]
-    fn every_setting_is_set_and_read_under_its_own_name() {
+    fn every_setting_round_trips_independently() {
         for (at, setting) in SETTINGS.iter().enumerate() {
             let mut settings = ClusterSettings::default();
             let value = setting.range.1;
-            setting.change(&mut settings, &value.to_string()).expect("the range is inclusive");
+            setting.set_from_str(&mut settings, &value.to_string()).expect("the range is inclusive");
             for (other_at, other) in SETTINGS.iter().enumerate() {
-                assert_eq!(other.of(&settings), (at == other_at).then_some(value), "{}", other.name);
+                assert_eq!(other.value(&settings), (at == other_at).then_some(value), "{}", other.name);
             }
-            setting.change(&mut settings, "default").expect("what was set can be left to the nodes");
+            setting.set_from_str(&mut settings, "default").expect("what was set can be left to the nodes");
             assert_eq!(settings, ClusterSettings::default());
             for wrong in ["", "-1", "x", "1.5", "99999999999999999999"] {
-                assert!(setting.change(&mut settings, wrong).is_err(), "{} = {wrong:?}", setting.name);
+                assert!(setting.set_from_str(&mut settings, wrong).is_err(), "{} = {wrong:?}", setting.name);
             }
         }
-        assert!(Setting::named("moves-max").is_some() && Setting::named("moves").is_none());
+        assert!(Setting::from_name("moves-max").is_some() && Setting::from_name("moves").is_none());
     }
 }

@@ -6,9 +6,9 @@
 
 use crate::api::Code;
 use crate::api::command::{Lock, Unlock};
-use crate::draft::Draft;
-use crate::refusal::{Grant, Refusal, Verdict, ensure};
+use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
 use crate::rows::LockRecord;
+use crate::txn::CtrlerTxn;
 
 /// The longest name of a lock or a holder, in bytes.
 const NAME_BYTES_MAX: usize = 256;
@@ -16,11 +16,11 @@ const NAME_BYTES_MAX: usize = 256;
 const TTL_MS_MAX: u64 = 3_600_000;
 
 /// Takes a lock that is free or has run out, or renews one's own. A renewal keeps the token and never shortens the time.
-pub(crate) fn lock(draft: &mut Draft<'_, '_, '_>, wish: &Lock, now_ms: u64) -> Verdict {
-    check_name("name", &wish.name)?;
-    check_name("holder", &wish.holder)?;
-    ensure((1..=TTL_MS_MAX).contains(&wish.ttl_ms), || {
-        format!("ttl_ms: {} is not in 1..={TTL_MS_MAX}; choose a time in that range", wish.ttl_ms)
+pub(crate) fn lock(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Lock, now_ms: u64) -> CommandResult {
+    check_name("name", &request.name)?;
+    check_name("holder", &request.holder)?;
+    ensure((1..=TTL_MS_MAX).contains(&request.ttl_ms), || {
+        format!("ttl_ms: {} is not in 1..={TTL_MS_MAX}; choose a time in that range", request.ttl_ms)
     })?;
     // Counted from the last time known, however old, it would have run out as soon as time goes on: with two holders.
     if now_ms == 0 {
@@ -29,41 +29,48 @@ pub(crate) fn lock(draft: &mut Draft<'_, '_, '_>, wish: &Lock, now_ms: u64) -> V
                        then retry";
         return Err(Refusal::new(Code::Paused, message));
     }
-    let now_ms = draft.counters.time_ms.max(now_ms);
-    let expires_at_ms = now_ms.saturating_add(wish.ttl_ms);
-    let held = draft.locks.get(&wish.name).filter(|lock| lock.expires_at_ms > now_ms).cloned();
+    let now_ms = txn.counters.time_ms.max(now_ms);
+    let expires_at_ms = now_ms.saturating_add(request.ttl_ms);
+    let held = txn.locks.get(&request.name).filter(|lock| lock.expires_at_ms > now_ms).cloned();
     let record = match held {
-        Some(lock) if lock.holder != wish.holder => return Err(held_by(&wish.name, lock)),
+        Some(lock) if lock.holder != request.holder => return Err(held_refusal(&request.name, lock)),
         Some(lock) => LockRecord { expires_at_ms: lock.expires_at_ms.max(expires_at_ms), ..lock },
         None => {
-            make_room(draft, &wish.name, now_ms)?;
-            draft.counters().token += 1;
-            LockRecord { holder: wish.holder.clone(), token: draft.counters.token, expires_at_ms }
+            evict_expired_locks(txn, &request.name, now_ms)?;
+            txn.counters_mut().last_fencing_token += 1;
+            LockRecord {
+                holder: request.holder.clone(),
+                token: txn.counters.last_fencing_token,
+                expires_at_ms,
+            }
         }
     };
-    draft.counters().time_ms = now_ms;
-    draft.put_lock(&wish.name, record.clone());
-    Ok(Grant {
+    txn.counters_mut().time_ms = now_ms;
+    txn.put_lock(&request.name, record.clone());
+    Ok(CommandOutput {
         token: record.token,
         holder: record.holder,
         expires_at_ms: record.expires_at_ms,
-        ..Grant::default()
+        ..CommandOutput::default()
     })
 }
 
 /// Gives a lock back, also one that ran out and that nobody took since.
-pub(crate) fn unlock(draft: &mut Draft<'_, '_, '_>, wish: &Unlock, now_ms: u64) -> Verdict {
-    check_name("name", &wish.name)?;
-    let Some(lock) = draft.locks.get(&wish.name).cloned() else {
-        return Err(Refusal::not_found(format!("name: nobody holds lock {:?}", wish.name)));
+pub(crate) fn unlock(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Unlock, now_ms: u64) -> CommandResult {
+    check_name("name", &request.name)?;
+    let Some(lock) = txn.locks.get(&request.name).cloned() else {
+        return Err(Refusal::not_found(format!("name: nobody holds lock {:?}", request.name)));
     };
-    if lock.token != wish.token {
-        let message = format!("token: {} is not the one that holds lock {:?}", wish.token, wish.name);
-        return Err(Refusal { held: Some((lock.holder, lock.expires_at_ms)), ..Refusal::refused(message) });
+    if lock.token != request.token {
+        let message = format!("token: {} is not the one that holds lock {:?}", request.token, request.name);
+        return Err(Refusal {
+            lock_holder: Some((lock.holder, lock.expires_at_ms)),
+            ..Refusal::refused(message)
+        });
     }
-    draft.counters().time_ms = draft.counters.time_ms.max(now_ms);
-    draft.remove_lock(&wish.name);
-    Ok(Grant::default())
+    txn.counters_mut().time_ms = txn.counters.time_ms.max(now_ms);
+    txn.remove_lock(&request.name);
+    Ok(CommandOutput::default())
 }
 
 fn check_name(field: &str, text: &str) -> Result<(), Refusal> {
@@ -72,25 +79,25 @@ fn check_name(field: &str, text: &str) -> Result<(), Refusal> {
     })
 }
 
-fn held_by(name: &str, lock: LockRecord) -> Refusal {
-    let (holder, until) = (lock.holder, lock.expires_at_ms);
-    let message = format!("lock {name:?} is held by {holder:?} until {until} ms; retry then");
-    Refusal { held: Some((holder, until)), ..Refusal::refused(message) }
+fn held_refusal(name: &str, lock: LockRecord) -> Refusal {
+    let (holder, expires_at_ms) = (lock.holder, lock.expires_at_ms);
+    let message = format!("lock {name:?} is held by {holder:?} until {expires_at_ms} ms; retry then");
+    Refusal { lock_holder: Some((holder, expires_at_ms)), ..Refusal::refused(message) }
 }
 
 /// Makes room for one more lock. Those that ran out go only now, when they are in the way.
-fn make_room(draft: &mut Draft<'_, '_, '_>, name: &str, now_ms: u64) -> Result<(), Refusal> {
-    let limit = draft.options.locks_max;
-    if draft.locks.contains_key(name) || draft.locks.len() < limit {
+fn evict_expired_locks(txn: &mut CtrlerTxn<'_, '_, '_>, name: &str, now_ms: u64) -> Result<(), Refusal> {
+    let limit = txn.options.locks_max;
+    if txn.locks.contains_key(name) || txn.locks.len() < limit {
         return Ok(());
     }
-    let run_out = draft.locks.iter().filter(|(_, lock)| lock.expires_at_ms <= now_ms);
-    let run_out: Vec<_> = run_out.map(|(name, _)| name.clone()).collect();
-    if run_out.is_empty() {
+    let expired = txn.locks.iter().filter(|(_, lock)| lock.expires_at_ms <= now_ms);
+    let expired: Vec<_> = expired.map(|(name, _)| name.clone()).collect();
+    if expired.is_empty() {
         let message =
             format!("name: {limit} locks are held, which is the limit; retry when one is given back");
         return Err(Refusal::too_many(message));
     }
-    run_out.iter().for_each(|name| draft.remove_lock(name));
+    expired.iter().for_each(|name| txn.remove_lock(name));
     Ok(())
 }

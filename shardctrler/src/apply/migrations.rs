@@ -4,38 +4,41 @@ use std::collections::BTreeMap;
 
 use flotilla_cloud_migration::store::ClusterGroup;
 use flotilla_cloud_migration::{
-    Cluster, Command, Done, File, JobStore, Part, Record, Refusal as No, Restoring, Stop, Why,
+    ApplyResult, ClusterInfo, Command, CommandError, DumpFile, Job, JobStore, Refusal as No, RefusalKind,
+    RestoreRecord, UploadedPart,
 };
 use flotilla_types::{EngineError, ShardConfig};
 
 use crate::api::Code;
-use crate::draft::Draft;
-use crate::housekeeping::settled_by_all;
-use crate::machine::{ShardCtrler, read};
-use crate::refusal::{Grant, Refusal, Verdict};
+use crate::gc::min_settled_config;
+use crate::refusal::{CommandOutput, CommandResult, Refusal};
 use crate::rows::RowKey;
+use crate::state_machine::{ShardCtrler, read};
+use crate::txn::CtrlerTxn;
 
 /// One command to the migrations.
 pub(crate) fn apply(
-    draft: &mut Draft<'_, '_, '_>,
-    wish: &Command,
+    txn: &mut CtrlerTxn<'_, '_, '_>,
+    request: &Command,
     now_ms: u64,
-) -> Result<Verdict, EngineError> {
-    match flotilla_cloud_migration::apply(draft, wish, now_ms) {
-        Ok(Done { id, token, count }) => Ok(Ok(Grant { token, migration: id, count, ..Grant::default() })),
-        Err(Stop::Refused(no)) => Ok(Err(refusal(no, wish.id))),
-        Err(Stop::Engine(error)) => Err(error),
+) -> Result<CommandResult, EngineError> {
+    match flotilla_cloud_migration::apply(txn, request, now_ms) {
+        Ok(ApplyResult { id, token, count }) => {
+            Ok(Ok(CommandOutput { token, migration: id, count, ..CommandOutput::default() }))
+        }
+        Err(CommandError::Refused(job_refusal)) => Ok(Err(convert_refusal(job_refusal, request.id))),
+        Err(CommandError::Engine(error)) => Err(error),
     }
 }
 
 /// Refuses while a migration or a restore holds the configuration still.
-pub(crate) fn check_moving(state: &ShardCtrler) -> Result<(), Refusal> {
-    if let Some(open) = state.restoring.as_ref().filter(|restoring| restoring.is_open()) {
+pub(crate) fn check_not_paused(state: &ShardCtrler) -> Result<(), Refusal> {
+    if let Some(open) = state.latest_restore.as_ref().filter(|restore| restore.is_open()) {
         let message =
             format!("a restore from {} holds the configuration still; retry when it is over", open.url);
         return Err(Refusal::new(Code::Paused, message));
     }
-    let Some(holder) = state.migrations.values().find(|record| record.pauses) else { return Ok(()) };
+    let Some(holder) = state.migrations.values().find(|job| job.pauses_moves) else { return Ok(()) };
     let message = format!(
         "migration {} ({}) holds the configuration still; retry when it lets go, or cancel it",
         holder.id,
@@ -44,45 +47,45 @@ pub(crate) fn check_moving(state: &ShardCtrler) -> Result<(), Refusal> {
     Err(Refusal { migration: holder.id, ..Refusal::new(Code::Paused, message) })
 }
 
-fn refusal(no: No, id: u64) -> Refusal {
-    let (code, migration) = match no.why {
-        Why::Invalid => (Code::Invalid, id),
-        Why::NotFound => (Code::NotFound, id),
-        Why::Conflict(other) => (Code::AlreadyExists, other),
-        Why::Terminal(_) => (Code::Terminal, id),
-        Why::Fenced => (Code::Fenced, id),
-        Why::Refused => (Code::Refused, id),
-        Why::TooMany => (Code::TooMany, id),
+fn convert_refusal(job_refusal: No, id: u64) -> Refusal {
+    let (code, migration) = match job_refusal.kind {
+        RefusalKind::Invalid => (Code::Invalid, id),
+        RefusalKind::NotFound => (Code::NotFound, id),
+        RefusalKind::Conflict(other) => (Code::AlreadyExists, other),
+        RefusalKind::Terminal(_) => (Code::Terminal, id),
+        RefusalKind::Fenced => (Code::Fenced, id),
+        RefusalKind::Refused => (Code::Refused, id),
+        RefusalKind::TooMany => (Code::TooMany, id),
     };
-    Refusal { migration, ..Refusal::new(code, no.message) }
+    Refusal { migration, ..Refusal::new(code, job_refusal.message) }
 }
 
-impl JobStore for Draft<'_, '_, '_> {
-    fn records(&self) -> &BTreeMap<u64, Record> {
+impl JobStore for CtrlerTxn<'_, '_, '_> {
+    fn jobs(&self) -> &BTreeMap<u64, Job> {
         &self.migrations
     }
 
-    fn put_record(&mut self, record: Record) {
-        self.put_migration(record);
+    fn put_job(&mut self, job: Job) {
+        self.put_migration(job);
     }
 
-    fn remove(&mut self, id: u64) {
+    fn remove_job(&mut self, id: u64) {
         self.remove_migration(id);
     }
 
-    fn file(&self, id: u64, index: u32) -> Result<Option<File>, EngineError> {
+    fn file(&self, id: u64, index: u32) -> Result<Option<DumpFile>, EngineError> {
         read(self.rows(), &RowKey::MigrationFile(id, index))
     }
 
-    fn put_file(&mut self, id: u64, file: File) {
+    fn put_file(&mut self, id: u64, file: DumpFile) {
         self.put(&RowKey::MigrationFile(id, file.index), &file);
     }
 
-    fn part(&self, id: u64, index: u32, number: u32) -> Result<Option<Part>, EngineError> {
+    fn part(&self, id: u64, index: u32, number: u32) -> Result<Option<UploadedPart>, EngineError> {
         read(self.rows(), &RowKey::MigrationPart(id, index, number))
     }
 
-    fn put_part(&mut self, id: u64, index: u32, part: Part) {
+    fn put_part(&mut self, id: u64, index: u32, part: UploadedPart) {
         self.put(&RowKey::MigrationPart(id, index, part.number), &part);
     }
 
@@ -90,43 +93,43 @@ impl JobStore for Draft<'_, '_, '_> {
         self.remove_migration_parts(id, index)
     }
 
-    fn new_id(&mut self) -> u64 {
-        self.counters().migration += 1;
-        self.counters.migration
+    fn next_job_id(&mut self) -> u64 {
+        self.counters_mut().last_migration_id += 1;
+        self.counters.last_migration_id
     }
 
-    fn new_freeze(&mut self) -> u64 {
-        self.counters().freeze += 1;
-        self.counters.freeze
+    fn next_freeze_id(&mut self) -> u64 {
+        self.counters_mut().last_freeze_id += 1;
+        self.counters.last_freeze_id
     }
 
-    fn restoring(&self) -> Option<&Restoring> {
-        self.restoring.as_deref()
+    fn latest_restore(&self) -> Option<&RestoreRecord> {
+        self.latest_restore.as_deref()
     }
 
-    fn put_restoring(&mut self, restoring: Restoring) {
-        self.put_restore(restoring);
+    fn put_restore_job(&mut self, restore: RestoreRecord) {
+        self.put_restore(restore);
     }
 
     fn new_config(&mut self) -> u64 {
-        let latest = ShardConfig { num: self.latest.num + 1, ..(*self.latest).clone() };
+        let latest = ShardConfig { num: self.latest_config.num + 1, ..(*self.latest_config).clone() };
         let num = latest.num;
         self.put_config(latest);
         num
     }
 
-    fn cluster(&self) -> Cluster {
+    fn cluster(&self) -> ClusterInfo {
         let group = |group: &crate::api::GroupRecord| ClusterGroup {
             gid: group.gid,
             incarnation: group.incarnation,
             nodes: group.replicas.iter().map(|replica| replica.node).collect(),
         };
-        Cluster {
-            id: self.directory.cluster.clone(),
-            shards: self.directory.shards,
+        ClusterInfo {
+            id: self.registry.cluster.clone(),
+            shards: self.registry.shards,
             config: self.counters.config,
-            settled: settled_by_all(self),
-            groups: self.live().map(group).collect(),
+            settled: min_settled_config(self),
+            groups: self.live_groups().map(group).collect(),
         }
     }
 }

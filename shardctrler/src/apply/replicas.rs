@@ -17,89 +17,107 @@ use std::collections::BTreeSet;
 
 use flotilla_types::limits::REPLICAS_MAX;
 
-use crate::api::command::{ChangeReplicas, Drain, Placed};
-use crate::api::{Cause, Change, Code, GroupRecord, GroupState, NodeRecord, Replica};
-use crate::apply::groups::check_host;
-use crate::draft::Draft;
-use crate::machine::ShardCtrler;
-use crate::refusal::{Grant, Refusal, Verdict, ensure};
+use crate::api::command::{ChangeReplicas, Drain, FinishReplicaChange};
+use crate::api::{ChangeCause, Code, GroupRecord, GroupState, NodeRecord, Replica, ReplicaChange};
+use crate::apply::groups::check_can_host_replica;
+use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
+use crate::state_machine::ShardCtrler;
+use crate::txn::CtrlerTxn;
 
 /// Decides a change of a group's replicas.
-pub(crate) fn change(draft: &mut Draft<'_, '_, '_>, wish: &ChangeReplicas) -> Verdict {
-    let group = find(draft, wish)?.clone();
-    ensure(wish.add != 0 || wish.remove != 0, || "add, remove: neither names a node; name one".to_owned())?;
-    ensure(wish.add != wish.remove, || format!("add, remove: both name node {}; name two", wish.add))?;
+pub(crate) fn change_replicas(txn: &mut CtrlerTxn<'_, '_, '_>, request: &ChangeReplicas) -> CommandResult {
+    let group = find_group(txn, request)?.clone();
+    ensure(request.add != 0 || request.remove != 0, || {
+        "add, remove: neither names a node; name one".to_owned()
+    })?;
+    ensure(request.add != request.remove, || {
+        format!("add, remove: both name node {}; name two", request.add)
+    })?;
     match &group.change {
-        Some(running) if is_same(running, wish) => return Ok(Grant::default()),
-        Some(running) if wish.remove == 0 && removed_by(draft, running) == Some(wish.add) => {
-            check_taker(draft, wish.add)?;
-            let next = put_back(draft, &group, running);
-            draft.put_group(next);
-            return Ok(Grant::default());
+        Some(in_flight) if is_same_change(in_flight, request) => return Ok(CommandOutput::default()),
+        Some(in_flight) if request.remove == 0 && removed_node(txn, in_flight) == Some(request.add) => {
+            check_target_node(txn, request.add)?;
+            let next = cancel_removal(txn, &group, in_flight);
+            txn.put_group(next);
+            return Ok(CommandOutput::default());
         }
         // The change might wait for that node for ever.
-        Some(_) if wish.cause() == Cause::Lost && wish.add != 0 && wish.remove != 0 => {}
-        Some(running) if running.joins == 0 || wish.remove != running.joins => {
-            return Err(busy(draft, &group, running));
+        Some(_) if request.cause() == ChangeCause::Lost && request.add != 0 && request.remove != 0 => {}
+        Some(in_flight) if in_flight.adding_node == 0 || request.remove != in_flight.adding_node => {
+            return Err(change_in_progress(txn, &group, in_flight));
         }
-        Some(running) if wish.add == 0 => {
-            let next = turned_round(draft, &group, running)?;
-            draft.put_group(next);
-            return Ok(Grant::default());
+        Some(in_flight) if request.add == 0 => {
+            let next = reverse_change(txn, &group, in_flight)?;
+            txn.put_group(next);
+            return Ok(CommandOutput::default());
         }
         _ => {}
     }
-    check_add(draft, &group, wish)?;
-    check_remove(&group, wish)?;
+    check_add(txn, &group, request)?;
+    check_remove(&group, request)?;
     let mut next = group;
-    let new = Change { first_new: draft.counters.member_next, ..Change::default() };
-    let Change { mut goes, first_new, .. } = next.change.take().unwrap_or(new);
-    goes.extend(next.replicas.extract_if(.., |replica| replica.node == wish.remove));
-    if let Some(disk) = draft.directory.node(wish.add).map(|node| node.disk) {
-        next.replicas.push(draft.issue_member(wish.add, disk));
+    let new = ReplicaChange { first_new_member: txn.counters.next_member, ..ReplicaChange::default() };
+    let ReplicaChange { removing: mut removals, first_new_member, .. } = next.change.take().unwrap_or(new);
+    removals.extend(next.replicas.extract_if(.., |replica| replica.node == request.remove));
+    if let Some(disk) = txn.registry.node(request.add).map(|node| node.disk) {
+        next.replicas.push(txn.allocate_member(request.add, disk));
     }
-    let revision = draft.counters.revision + 1;
-    let cause = Cause::try_from(wish.cause).unwrap_or(Cause::Wish).into();
-    next.change = Some(Change { revision, cause, joins: wish.add, goes, first_new });
-    draft.put_group(next);
-    Ok(Grant::default())
+    let revision = txn.counters.revision + 1;
+    let cause = ChangeCause::try_from(request.cause).unwrap_or(ChangeCause::Requested).into();
+    next.change = Some(ReplicaChange {
+        revision,
+        cause,
+        adding_node: request.add,
+        removing: removals,
+        first_new_member,
+    });
+    txn.put_group(next);
+    Ok(CommandOutput::default())
 }
 
 /// Takes note that a group's members are what they should be. What says something else, or is old, changes nothing.
-pub(crate) fn placed(draft: &mut Draft<'_, '_, '_>, placed: &Placed) -> Verdict {
-    let life = |group: &&GroupRecord| (group.gid, group.incarnation) == (placed.gid, placed.incarnation);
-    let Some(group) = draft.directory.groups.iter().find(life) else { return Ok(Grant::default()) };
-    let wanted: BTreeSet<u64> = group.replicas.iter().map(|replica| replica.member).collect();
-    let found: BTreeSet<u64> = placed.members.iter().copied().collect();
-    let newer = group.change.as_ref().is_some_and(|change| placed.revision >= change.revision);
-    if newer && wanted == found {
+pub(crate) fn finish_replica_change(
+    txn: &mut CtrlerTxn<'_, '_, '_>,
+    finish_replica_change: &FinishReplicaChange,
+) -> CommandResult {
+    let is_same_incarnation = |group: &&GroupRecord| {
+        (group.gid, group.incarnation) == (finish_replica_change.gid, finish_replica_change.incarnation)
+    };
+    let Some(group) = txn.registry.groups.iter().find(is_same_incarnation) else {
+        return Ok(CommandOutput::default());
+    };
+    let expected: BTreeSet<u64> = group.replicas.iter().map(|replica| replica.member).collect();
+    let found: BTreeSet<u64> = finish_replica_change.members.iter().copied().collect();
+    let is_current =
+        group.change.as_ref().is_some_and(|change| finish_replica_change.revision >= change.revision);
+    if is_current && expected == found {
         let done = GroupRecord { change: None, ..group.clone() };
-        draft.put_group(done);
+        txn.put_group(done);
     }
-    Ok(Grant::default())
+    Ok(CommandOutput::default())
 }
 
 /// Decides that a node is to host nothing, or may host again.
-pub(crate) fn drain(draft: &mut Draft<'_, '_, '_>, wish: &Drain) -> Verdict {
+pub(crate) fn drain(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Drain) -> CommandResult {
     let unknown =
-        || Refusal::not_found(format!("node: {} never registered; see flotilla ctl nodes", wish.node));
-    let known = draft.directory.node(wish.node).ok_or_else(unknown)?.clone();
-    if known.drained != wish.undo {
-        return Ok(Grant::default());
+        || Refusal::not_found(format!("node: {} never registered; see flotilla ctl nodes", request.node));
+    let known = txn.registry.node(request.node).ok_or_else(unknown)?.clone();
+    if known.drained != request.undo {
+        return Ok(CommandOutput::default());
     }
-    if !wish.undo {
-        check_room(draft, wish.node)?;
+    if !request.undo {
+        check_drainable(txn, request.node)?;
     }
-    draft.put_node(NodeRecord { drained: !wish.undo, ..known });
-    Ok(Grant::default())
+    txn.put_node(NodeRecord { drained: !request.undo, ..known });
+    Ok(CommandOutput::default())
 }
 
-fn find<'s>(state: &'s ShardCtrler, wish: &ChangeReplicas) -> Result<&'s GroupRecord, Refusal> {
-    let gid = wish.gid;
-    let group = state.directory.group(gid).filter(|group| group.state() != GroupState::TornDown);
+fn find_group<'s>(state: &'s ShardCtrler, request: &ChangeReplicas) -> Result<&'s GroupRecord, Refusal> {
+    let gid = request.gid;
+    let group = state.registry.group(gid).filter(|group| group.state() != GroupState::TornDown);
     let unknown = || Refusal::not_found(format!("gid: there is no group {gid}; see flotilla ctl groups"));
     let group = group.ok_or_else(unknown)?;
-    if wish.incarnation != 0 && wish.incarnation != group.incarnation {
+    if request.incarnation != 0 && request.incarnation != group.incarnation {
         return Err(Refusal::refused(format!(
             "gid: group {gid} is not the one it was; look again, then retry"
         )));
@@ -112,21 +130,25 @@ fn find<'s>(state: &'s ShardCtrler, wish: &ChangeReplicas) -> Result<&'s GroupRe
     Ok(group)
 }
 
-fn is_same(running: &Change, wish: &ChangeReplicas) -> bool {
-    let goes: Vec<u64> = running.goes.iter().map(|replica| replica.node).collect();
-    let wanted: Vec<u64> = Some(wish.remove).filter(|node| *node != 0).into_iter().collect();
-    running.joins == wish.add && goes == wanted
+fn is_same_change(in_flight: &ReplicaChange, request: &ChangeReplicas) -> bool {
+    let removals: Vec<u64> = in_flight.removing.iter().map(|replica| replica.node).collect();
+    let expected: Vec<u64> = Some(request.remove).filter(|node| *node != 0).into_iter().collect();
+    in_flight.adding_node == request.add && removals == expected
 }
 
 /// The replica that was to come goes instead, and those that were to go stay, unless their disk is gone.
-fn turned_round(state: &ShardCtrler, group: &GroupRecord, running: &Change) -> Result<GroupRecord, Refusal> {
+fn reverse_change(
+    state: &ShardCtrler,
+    group: &GroupRecord,
+    in_flight: &ReplicaChange,
+) -> Result<GroupRecord, Refusal> {
     let mut next = group.clone();
-    let mut goes: Vec<Replica> =
-        next.replicas.extract_if(.., |replica| replica.node == running.joins).collect();
-    for replica in &running.goes {
-        let disk = state.directory.node(replica.node).map(|node| node.disk);
-        let stays = disk == Some(replica.disk) && !next.is_on(replica.node);
-        if stays { &mut next.replicas } else { &mut goes }.push(*replica);
+    let mut removals: Vec<Replica> =
+        next.replicas.extract_if(.., |replica| replica.node == in_flight.adding_node).collect();
+    for replica in &in_flight.removing {
+        let disk = state.registry.node(replica.node).map(|node| node.disk);
+        let stays = disk == Some(replica.disk) && !next.has_replica_on(replica.node);
+        if stays { &mut next.replicas } else { &mut removals }.push(*replica);
     }
     if next.replicas.is_empty() {
         let gid = group.gid;
@@ -139,32 +161,46 @@ fn turned_round(state: &ShardCtrler, group: &GroupRecord, running: &Change) -> R
             group.gid
         )));
     }
-    let (revision, first_new) = (state.counters.revision + 1, running.first_new);
-    next.change = Some(Change { revision, cause: Cause::Undo.into(), joins: 0, goes, first_new });
+    let (revision, first_new_member) = (state.counters.revision + 1, in_flight.first_new_member);
+    next.change = Some(ReplicaChange {
+        revision,
+        cause: ChangeCause::Rollback.into(),
+        adding_node: 0,
+        removing: removals,
+        first_new_member,
+    });
     Ok(next)
 }
 
 /// The node whose replica a change does nothing but remove, on somebody's wish, if its disk is still there.
-fn removed_by(state: &ShardCtrler, running: &Change) -> Option<u64> {
-    let ([replica], 0, Cause::Wish) = (&running.goes[..], running.joins, running.cause()) else {
+fn removed_node(state: &ShardCtrler, in_flight: &ReplicaChange) -> Option<u64> {
+    let ([replica], 0, ChangeCause::Requested) =
+        (&in_flight.removing[..], in_flight.adding_node, in_flight.cause())
+    else {
         return None;
     };
-    state.directory.node(replica.node).filter(|node| node.disk == replica.disk).map(|node| node.node)
+    state.registry.node(replica.node).filter(|node| node.disk == replica.disk).map(|node| node.node)
 }
 
 /// The replica that was to go stays.
-fn put_back(state: &ShardCtrler, group: &GroupRecord, running: &Change) -> GroupRecord {
+fn cancel_removal(state: &ShardCtrler, group: &GroupRecord, in_flight: &ReplicaChange) -> GroupRecord {
     let mut next = group.clone();
-    next.replicas.extend(&running.goes);
-    let (revision, first_new) = (state.counters.revision + 1, running.first_new);
-    let joins = running.goes.first().map_or(0, |replica| replica.node);
-    next.change = Some(Change { revision, cause: Cause::Undo.into(), joins, goes: Vec::new(), first_new });
+    next.replicas.extend(&in_flight.removing);
+    let (revision, first_new_member) = (state.counters.revision + 1, in_flight.first_new_member);
+    let addition = in_flight.removing.first().map_or(0, |replica| replica.node);
+    next.change = Some(ReplicaChange {
+        revision,
+        cause: ChangeCause::Rollback.into(),
+        adding_node: addition,
+        removing: Vec::new(),
+        first_new_member,
+    });
     next
 }
 
-fn busy(state: &ShardCtrler, group: &GroupRecord, running: &Change) -> Refusal {
+fn change_in_progress(state: &ShardCtrler, group: &GroupRecord, in_flight: &ReplicaChange) -> Refusal {
     let gid = group.gid;
-    let way_out = match (running.joins, removed_by(state, running)) {
+    let advice = match (in_flight.adding_node, removed_node(state, in_flight)) {
         (0, None) => "wait until it is done".to_owned(),
         (0, Some(node)) => {
             format!("wait until it is done, or take it back: flotilla ctl add-replica {gid} {node}")
@@ -173,39 +209,44 @@ fn busy(state: &ShardCtrler, group: &GroupRecord, running: &Change) -> Refusal {
             format!("wait until it is done, or take it back: flotilla ctl remove-replica {gid} {node}")
         }
     };
-    Refusal::refused(format!("gid: group {gid} is changing already ({}); {way_out}", words(running)))
+    Refusal::refused(format!(
+        "gid: group {gid} is changing already ({}); {advice}",
+        describe_change(in_flight)
+    ))
 }
 
 /// A change for people: `node 4 joins, node 2 goes`.
-fn words(change: &Change) -> String {
-    if change.cause() == Cause::Wiped {
-        return format!("node {} has a new disk", change.joins);
+fn describe_change(change: &ReplicaChange) -> String {
+    if change.cause() == ChangeCause::Wiped {
+        return format!("node {} has a new disk", change.adding_node);
     }
-    let joins = Some(change.joins).filter(|node| *node != 0).map(|node| format!("node {node} joins"));
-    let goes = change.goes.iter().map(|replica| format!("node {} goes", replica.node));
-    joins.into_iter().chain(goes).collect::<Vec<_>>().join(", ")
+    let addition =
+        Some(change.adding_node).filter(|node| *node != 0).map(|node| format!("node {node} joins"));
+    let removals = change.removing.iter().map(|replica| format!("node {} goes", replica.node));
+    addition.into_iter().chain(removals).collect::<Vec<_>>().join(", ")
 }
 
-fn check_taker(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
-    check_host(state, node).map_err(|no| Refusal { message: format!("add: {}", no.message), ..no })
+fn check_target_node(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
+    check_can_host_replica(state, node)
+        .map_err(|refusal| Refusal { message: format!("add: {}", refusal.message), ..refusal })
 }
 
-fn check_add(state: &ShardCtrler, group: &GroupRecord, wish: &ChangeReplicas) -> Result<(), Refusal> {
-    let (gid, node) = (group.gid, wish.add);
+fn check_add(state: &ShardCtrler, group: &GroupRecord, request: &ChangeReplicas) -> Result<(), Refusal> {
+    let (gid, node) = (group.gid, request.add);
     if node == 0 {
         return Ok(());
     }
-    check_taker(state, node)?;
-    if group.is_on(node) {
+    check_target_node(state, node)?;
+    if group.has_replica_on(node) {
         let message = format!("add: group {gid} has a replica on node {node} already; name another node");
         return Err(Refusal::new(Code::AlreadyExists, message));
     }
-    if group.going().iter().any(|replica| replica.node == node) {
+    if group.removing_replicas().iter().any(|replica| replica.node == node) {
         return Err(Refusal::refused(format!(
             "add: the replica of group {gid} on node {node} is just going; name another node, or wait until it is gone"
         )));
     }
-    if wish.remove == 0 && group.replicas.len() >= REPLICAS_MAX {
+    if request.remove == 0 && group.replicas.len() >= REPLICAS_MAX {
         return Err(Refusal::too_many(format!(
             "add: group {gid} has {REPLICAS_MAX} replicas, which is the limit; remove one first"
         )));
@@ -213,18 +254,18 @@ fn check_add(state: &ShardCtrler, group: &GroupRecord, wish: &ChangeReplicas) ->
     Ok(())
 }
 
-fn check_remove(group: &GroupRecord, wish: &ChangeReplicas) -> Result<(), Refusal> {
-    let (gid, node) = (group.gid, wish.remove);
+fn check_remove(group: &GroupRecord, request: &ChangeReplicas) -> Result<(), Refusal> {
+    let (gid, node) = (group.gid, request.remove);
     if node == 0 {
         return Ok(());
     }
-    if !group.is_on(node) {
-        let on: Vec<String> = group.replicas.iter().map(|replica| replica.node.to_string()).collect();
+    if !group.has_replica_on(node) {
+        let nodes: Vec<String> = group.replicas.iter().map(|replica| replica.node.to_string()).collect();
         let message =
-            format!("remove: group {gid} has no replica on node {node}; it is on {}", on.join(", "));
+            format!("remove: group {gid} has no replica on node {node}; it is on {}", nodes.join(", "));
         return Err(Refusal::not_found(message));
     }
-    if wish.add == 0 && group.replicas.len() == 1 {
+    if request.add == 0 && group.replicas.len() == 1 {
         return Err(Refusal::refused(format!(
             "remove: node {node} has the only replica of group {gid}; add another first: flotilla ctl add-replica {gid} NODE"
         )));
@@ -233,10 +274,10 @@ fn check_remove(group: &GroupRecord, wish: &ChangeReplicas) -> Result<(), Refusa
 }
 
 /// Refuses to drain a node whose replicas could go nowhere.
-fn check_room(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
-    let hosts = |group: &&GroupRecord| group.state() != GroupState::TornDown && group.is_on(node);
-    for group in state.directory.groups.iter().filter(hosts) {
-        if state.directory.takers(group).next().is_none() {
+fn check_drainable(state: &ShardCtrler, node: u64) -> Result<(), Refusal> {
+    let hosts = |group: &&GroupRecord| group.state() != GroupState::TornDown && group.has_replica_on(node);
+    for group in state.registry.groups.iter().filter(hosts) {
+        if state.registry.candidate_nodes(group).next().is_none() {
             let gid = group.gid;
             return Err(Refusal::refused(format!(
                 "node: no other node can take the replica of group {gid} on node {node}; start another node and retry, or give \

@@ -8,45 +8,45 @@
 //! * Nobody still has to pull from it. Each shard that it lost was BePulling there, and left that state only by a
 //!   DeleteShards, which the new owner asks for only from a committed GCing, that is when it holds every row.
 //! * Somebody may still wait for the answer to that request, if the answer was lost. It finds the group torn down (or the
-//!   gid in a newer life) in the directory, and takes that for the answer: see `Directory::departed`.
+//!   gid in a newer life) in the directory, and takes that for the answer: see `Registry::departed`.
 //! * It is owed nothing: a shard that it was still pulling, or whose source had not confirmed the deletion, would not be settled.
 
 use crate::api::command::Report;
 use crate::api::{GroupRecord, GroupState};
-use crate::draft::Draft;
-use crate::housekeeping;
-use crate::refusal::{Grant, Refusal, Verdict, ensure};
+use crate::gc;
+use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
+use crate::txn::CtrlerTxn;
 
 /// Takes note. Nothing ever goes back, and another life's report says nothing of this one.
-pub(crate) fn report(draft: &mut Draft<'_, '_, '_>, report: &Report) -> Verdict {
-    let latest = draft.counters.config;
+pub(crate) fn report(txn: &mut CtrlerTxn<'_, '_, '_>, report: &Report) -> CommandResult {
+    let latest = txn.counters.config;
     ensure(report.settled <= latest, || {
         format!("settled: configuration {} does not exist yet, the latest is {latest}", report.settled)
     })?;
     let unknown = || Refusal::not_found(format!("gid: there is no group {}", report.gid));
-    let known = draft.directory.group(report.gid).ok_or_else(unknown)?;
+    let current = txn.registry.group(report.gid).ok_or_else(unknown)?;
     // The controller itself settles nothing; it is initialised by its first command.
-    if report.gid == 0 || known.incarnation != report.incarnation {
-        return Ok(Grant::default());
+    if report.gid == 0 || current.incarnation != report.incarnation {
+        return Ok(CommandOutput::default());
     }
-    let next = advance(known, report, draft.counters.revision + 1);
-    if next != *known {
-        draft.put_group(next);
-        housekeeping::run(draft);
+    let next = apply_report(current, report, txn.counters.revision + 1);
+    if next != *current {
+        txn.put_group(next);
+        gc::run(txn);
     }
-    Ok(Grant::default())
+    Ok(CommandOutput::default())
 }
 
-fn advance(known: &GroupRecord, report: &Report, revision: u64) -> GroupRecord {
-    let mut next = known.clone();
-    if known.state() == GroupState::TornDown {
+fn apply_report(current: &GroupRecord, report: &Report, revision: u64) -> GroupRecord {
+    let mut next = current.clone();
+    if current.state() == GroupState::TornDown {
         return next;
     }
-    next.initialised |= report.initialised && !known.is_void(report.member);
+    next.initialised |= report.initialised && !current.is_superseded_member(report.member);
     next.settled = next.settled.max(report.settled);
-    if next.state() == GroupState::Leaving && next.settled >= next.left {
+    if next.state() == GroupState::Leaving && next.settled >= next.leave_config {
         next.set_state(GroupState::TornDown);
-        next.torn_down = revision;
+        next.teardown_revision = revision;
     }
     next
 }

@@ -2,24 +2,24 @@
 
 use crate::api::command::Configure;
 use crate::api::settings::{SETTINGS, Setting};
-use crate::draft::Draft;
-use crate::refusal::{Grant, Refusal, Verdict};
+use crate::refusal::{CommandOutput, CommandResult, Refusal};
+use crate::txn::CtrlerTxn;
 
 /// Changes a setting. To what it is: done already, nothing is written.
-pub(crate) fn configure(draft: &mut Draft<'_, '_, '_>, wish: &Configure) -> Verdict {
-    let Some(setting) = Setting::named(&wish.name) else {
+pub(crate) fn configure(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Configure) -> CommandResult {
+    let Some(setting) = Setting::from_name(&request.name) else {
         let names: Vec<_> = SETTINGS.iter().map(|setting| setting.name).collect();
-        let name: String = wish.name.chars().take(40).collect();
+        let name: String = request.name.chars().take(40).collect();
         return Err(Refusal::not_found(format!(
             "there is no setting {name:?}; there are {}",
             names.join(", ")
         )));
     };
-    let before = draft.directory.settings.unwrap_or_default();
+    let before = txn.registry.settings.unwrap_or_default();
     let mut settings = before;
-    setting.change(&mut settings, &wish.value).map_err(Refusal::invalid)?;
+    setting.set_from_str(&mut settings, &request.value).map_err(Refusal::invalid)?;
     if settings != before {
-        draft.put_settings(settings);
+        txn.put_settings(settings);
     }
-    Ok(Grant::default())
+    Ok(CommandOutput::default())
 }

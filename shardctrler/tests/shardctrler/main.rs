@@ -1,7 +1,7 @@
 //! Property tests and golden stories of the shard controller.
 
+mod load_balance;
 mod placement;
-mod plan;
 mod properties;
 mod rebalance;
 mod stories;

@@ -3,27 +3,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_shardctrler::api::command::ChangeReplicas;
-use flotilla_shardctrler::api::{Cause, Change, Directory, GroupRecord, NodeRecord, Replica};
-use flotilla_shardctrler::leadership::{self, Led};
-use flotilla_shardctrler::placement::{self, Health, Plan, Stopped};
+use flotilla_shardctrler::api::{ChangeCause, GroupRecord, NodeRecord, Registry, Replica, ReplicaChange};
+use flotilla_shardctrler::leader_balance::{self, GroupLeader};
+use flotilla_shardctrler::placement::{self, Health, PlacementPlan, StoppedReplicaHealth};
 use proptest::prelude::*;
 
 /// Nothing is held, and no replica has stopped.
-fn plan(directory: &Directory, health: &BTreeMap<u64, Health>, changes_max: usize) -> Plan {
-    placement::plan(directory, health, &Stopped::new(), changes_max, |_| None)
+fn plan(registry: &Registry, health: &BTreeMap<u64, Health>, changes_max: usize) -> PlacementPlan {
+    placement::plan(registry, health, &StoppedReplicaHealth::new(), changes_max, |_| None)
 }
 
 /// No replica has stopped.
 fn balance(
-    directory: &Directory,
+    registry: &Registry,
     health: &BTreeMap<u64, Health>,
-    leads: impl Fn(&GroupRecord, u64) -> bool,
+    is_leader: impl Fn(&GroupRecord, u64) -> bool,
 ) -> Option<ChangeReplicas> {
-    placement::balance(directory, health, &Stopped::new(), leads)
+    placement::balance(registry, health, &StoppedReplicaHealth::new(), is_leader)
 }
 
 /// A cluster: zones of its nodes (0: none), which are drained, and the nodes of each group.
-fn cluster() -> impl Strategy<Value = Directory> {
+fn cluster() -> impl Strategy<Value = Registry> {
     let node = (0u8..4, prop::bool::weighted(0.15));
     let group = (1usize..6, any::<prop::sample::Index>(), any::<u64>());
     (prop::collection::vec(node, 1..9), prop::collection::vec(group, 1..7)).prop_map(|(nodes, groups)| {
@@ -50,29 +50,35 @@ fn cluster() -> impl Strategy<Value = Directory> {
             }
         };
         let groups = groups.into_iter().enumerate().map(group).collect();
-        Directory { revision: 1, nodes, groups, member_next: 10_000, ..Directory::default() }
+        Registry { revision: 1, nodes, groups, next_member: 10_000, ..Registry::default() }
     })
 }
 
 fn health() -> impl Strategy<Value = BTreeMap<u64, Health>> {
-    let one = prop_oneof![6 => Just(Health::Alive), 1 => Just(Health::Away), 1 => Just(Health::Lost)];
-    prop::collection::vec(one, 9).prop_map(|all| (1..).zip(all).collect())
+    let health = prop_oneof![6 => Just(Health::Alive), 1 => Just(Health::Suspect), 1 => Just(Health::Lost)];
+    prop::collection::vec(health, 9).prop_map(|all| (1..).zip(all).collect())
 }
 
-fn carry_out(directory: &mut Directory, change: &ChangeReplicas) {
-    let member = directory.member_next;
-    directory.member_next += 1;
-    let group = directory.groups.iter_mut().find(|group| group.gid == change.gid).expect("it is there");
-    let goes: Vec<Replica> = group.replicas.extract_if(.., |replica| replica.node == change.remove).collect();
+fn apply_change(registry: &mut Registry, change: &ChangeReplicas) {
+    let member = registry.next_member;
+    registry.next_member += 1;
+    let group = registry.groups.iter_mut().find(|group| group.gid == change.gid).expect("it is there");
+    let removals: Vec<Replica> =
+        group.replicas.extract_if(.., |replica| replica.node == change.remove).collect();
     if change.add != 0 {
         group.replicas.push(Replica { node: change.add, member, disk: change.add });
     }
-    group.change = Some(Change { joins: change.add, goes, first_new: member, ..Change::default() });
+    group.change = Some(ReplicaChange {
+        adding_node: change.add,
+        removing: removals,
+        first_new_member: member,
+        ..ReplicaChange::default()
+    });
 }
 
-fn clashes(directory: &Directory, group: &GroupRecord) -> usize {
+fn zone_conflicts(registry: &Registry, group: &GroupRecord) -> usize {
     let zones: Vec<&str> =
-        group.replicas.iter().map(|r| directory.node(r.node).expect("known").zone.as_str()).collect();
+        group.replicas.iter().map(|r| registry.node(r.node).expect("known").zone.as_str()).collect();
     let named: Vec<_> = zones.iter().filter(|zone| !zone.is_empty()).collect();
     named.len() - named.iter().collect::<BTreeSet<_>>().len()
 }
@@ -81,160 +87,160 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn what_is_proposed_is_sensible(directory in cluster(), health in health(), most in 0usize..4) {
-        let plan = plan(&directory, &health, most);
-        prop_assert!(plan.changes.len() <= most);
+    fn proposed_changes_are_safe_and_justified(registry in cluster(), health in health(), max in 0usize..4) {
+        let plan = plan(&registry, &health, max);
+        prop_assert!(plan.changes.len() <= max);
         let groups: BTreeSet<u64> = plan.changes.iter().map(|change| change.gid).collect();
         prop_assert_eq!(groups.len(), plan.changes.len(), "one change of a group at a time");
         for change in &plan.changes {
-            let group = directory.group(change.gid).expect("a group of the directory");
-            prop_assert!(group.is_on(change.remove) && !group.is_on(change.add), "{:?}", change);
+            let group = registry.group(change.gid).expect("a group of the directory");
+            prop_assert!(group.has_replica_on(change.remove) && !group.has_replica_on(change.add), "{:?}", change);
             prop_assert_eq!(health[&change.add], Health::Alive);
-            prop_assert!(!directory.node(change.add).expect("known").drained);
+            prop_assert!(!registry.node(change.add).expect("known").drained);
             let alive = |node: u64| health[&node] == Health::Alive;
-            let stay = group.replicas.iter().filter(|replica| replica.node != change.remove && alive(replica.node));
+            let remaining = group.replicas.iter().filter(|replica| replica.node != change.remove && alive(replica.node));
             let voters = group.replicas.iter().filter(|replica| alive(replica.node)).count();
             prop_assert!(2 * voters > group.replicas.len(), "a group without a majority is left alone");
-            prop_assert!(2 * (stay.count() + 1) > group.replicas.len(), "it would lose its majority");
+            prop_assert!(2 * (remaining.count() + 1) > group.replicas.len(), "it would lose its majority");
             let reason = match change.cause() {
-                Cause::Lost => health[&change.remove] == Health::Lost,
-                Cause::Drain => directory.node(change.remove).expect("known").drained,
-                Cause::Zone => {
-                    let mut after = directory.clone();
-                    carry_out(&mut after, change);
-                    clashes(&after, after.group(change.gid).expect("known")) < clashes(&directory, group)
+                ChangeCause::Lost => health[&change.remove] == Health::Lost,
+                ChangeCause::Drain => registry.node(change.remove).expect("known").drained,
+                ChangeCause::Zone => {
+                    let mut after = registry.clone();
+                    apply_change(&mut after, change);
+                    zone_conflicts(&after, after.group(change.gid).expect("known")) < zone_conflicts(&registry, group)
                 }
                 _ => false,
             };
             prop_assert!(reason, "{:?}", change);
         }
         let hosting: BTreeSet<u64> =
-            directory.groups.iter().flat_map(|group| &group.replicas).map(|replica| replica.node).collect();
-        let alive = directory.nodes.iter().filter(|node| health[&node.node] == Health::Alive).count();
-        let counted = directory.nodes.iter()
+            registry.groups.iter().flat_map(|group| &group.replicas).map(|replica| replica.node).collect();
+        let alive = registry.nodes.iter().filter(|node| health[&node.node] == Health::Alive).count();
+        let counted = registry.nodes.iter()
             .filter(|node| health[&node.node] == Health::Alive || hosting.contains(&node.node)).count();
         prop_assert!(2 * alive > counted || plan.changes.is_empty(), "whoever sees no majority does nothing");
     }
 
     #[test]
-    fn it_comes_to_an_end_and_leaves_nothing_to_do(mut directory in cluster(), health in health()) {
-        let replicas: usize = directory.groups.iter().map(|group| group.replicas.len()).sum();
-        let zones_before: usize = directory.groups.iter().map(|group| clashes(&directory, group)).sum();
+    fn repair_converges_and_replaces_every_bad_replica(mut registry in cluster(), health in health()) {
+        let replicas: usize = registry.groups.iter().map(|group| group.replicas.len()).sum();
+        let zones_before: usize = registry.groups.iter().map(|group| zone_conflicts(&registry, group)).sum();
         let mut done = 0;
         loop {
-            let next = plan(&directory, &health, 2);
+            let next = plan(&registry, &health, 2);
             if next.changes.is_empty() {
                 break;
             }
             for change in &next.changes {
-                carry_out(&mut directory, change);
+                apply_change(&mut registry, change);
                 done += 1;
             }
             let running = next.changes.len();
-            prop_assert!(running + plan(&directory, &health, 2).changes.len() <= 2, "no more than two at a time");
-            directory.groups.iter_mut().for_each(|group| group.change = None);
+            prop_assert!(running + plan(&registry, &health, 2).changes.len() <= 2, "no more than two at a time");
+            registry.groups.iter_mut().for_each(|group| group.change = None);
             prop_assert!(done <= 2 * replicas + zones_before, "it goes on and on");
         }
-        for group in &directory.groups {
+        for group in &registry.groups {
             let alive = |node: u64| health[&node] == Health::Alive;
             let quorum = 2 * group.replicas.iter().filter(|r| alive(r.node)).count() > group.replicas.len();
-            let room = |node: &&NodeRecord| alive(node.node) && !node.drained && !group.is_on(node.node);
-            let free: Vec<&NodeRecord> = directory.nodes.iter().filter(room).collect();
-            let bad = |r: &&Replica| health[&r.node] == Health::Lost || directory.node(r.node).expect("known").drained;
-            let seen = plan(&directory, &health, 2).obstacles.iter().any(|obstacle| obstacle.contains("are seen"));
-            if quorum && !free.is_empty() && !seen {
+            let is_target = |node: &&NodeRecord| alive(node.node) && !node.drained && !group.has_replica_on(node.node);
+            let free: Vec<&NodeRecord> = registry.nodes.iter().filter(is_target).collect();
+            let bad = |r: &&Replica| health[&r.node] == Health::Lost || registry.node(r.node).expect("known").drained;
+            let is_blind = plan(&registry, &health, 2).blockers.iter().any(|blocker| blocker.contains("are seen"));
+            if quorum && !free.is_empty() && !is_blind {
                 prop_assert_eq!(group.replicas.iter().find(bad), None, "something was left behind");
             }
         }
     }
 
     #[test]
-    fn replicas_become_even_by_the_fewest_moves_and_then_stay(mut directory in cluster(), zones in any::<bool>()) {
-        for node in &mut directory.nodes {
+    fn replica_balancing_converges_with_minimal_moves(mut registry in cluster(), zones in any::<bool>()) {
+        for node in &mut registry.nodes {
             node.drained = false;
             if !zones {
                 node.zone.clear();
             }
         }
-        let health = directory.nodes.iter().map(|node| (node.node, Health::Alive)).collect();
-        while let Some(change) = plan(&directory, &health, 1).changes.first() {
-            carry_out(&mut directory, change);
-            directory.groups.iter_mut().for_each(|group| group.change = None);
+        let health = registry.nodes.iter().map(|node| (node.node, Health::Alive)).collect();
+        while let Some(change) = plan(&registry, &health, 1).changes.first() {
+            apply_change(&mut registry, change);
+            registry.groups.iter_mut().for_each(|group| group.change = None);
         }
-        let before = hosted(&directory);
+        let before = replica_counts(&registry);
         let mut moves = 0;
-        while let Some(change) = balance(&directory, &health, |_, _| false) {
-            let shared = |directory: &Directory| clashes(directory, directory.group(change.gid).expect("known"));
-            let (loads, before) = (hosted(&directory), shared(&directory));
+        while let Some(change) = balance(&registry, &health, |_, _| false) {
+            let shared = |registry: &Registry| zone_conflicts(registry, registry.group(change.gid).expect("known"));
+            let (loads, before) = (replica_counts(&registry), shared(&registry));
             let load = |node: u64| loads[node as usize - 1];
             prop_assert!(change.gid != 0 && load(change.remove) >= load(change.add) + 2, "{:?} in {:?}", change, loads);
-            carry_out(&mut directory, &change);
-            directory.groups.iter_mut().for_each(|group| group.change = None);
-            prop_assert!(shared(&directory) <= before, "more replicas share a zone");
-            prop_assert!(plan(&directory, &health, 2).changes.is_empty(), "it is called back");
+            apply_change(&mut registry, &change);
+            registry.groups.iter_mut().for_each(|group| group.change = None);
+            prop_assert!(shared(&registry) <= before, "more replicas share a zone");
+            prop_assert!(plan(&registry, &health, 2).changes.is_empty(), "it is called back");
             moves += 1;
             prop_assert!(moves <= 100, "it goes on and on");
         }
         if !zones {
             let total: usize = before.iter().sum();
-            let (least, most) = (total / before.len(), total.div_ceil(before.len()));
-            let after = hosted(&directory);
-            prop_assert!(after.iter().all(|count| (least..=most).contains(count)), "{:?}", after);
-            let too_many: usize = before.iter().map(|count| count.saturating_sub(most)).sum();
-            let too_few: usize = before.iter().map(|count| least.saturating_sub(*count)).sum();
+            let (min, max) = (total / before.len(), total.div_ceil(before.len()));
+            let after = replica_counts(&registry);
+            prop_assert!(after.iter().all(|count| (min..=max).contains(count)), "{:?}", after);
+            let too_many: usize = before.iter().map(|count| count.saturating_sub(max)).sum();
+            let too_few: usize = before.iter().map(|count| min.saturating_sub(*count)).sum();
             prop_assert_eq!(moves, too_many.max(too_few));
         }
     }
 
     #[test]
-    fn leaders_become_even_and_then_stay(
-        directory in cluster(), picks in prop::collection::vec(any::<prop::sample::Index>(), 7),
+    fn leader_balancing_converges(
+        registry in cluster(), picks in prop::collection::vec(any::<prop::sample::Index>(), 7),
         loads in prop::collection::vec(prop::option::weighted(0.95, 0u64..1000), 7),
     ) {
-        let mut led: BTreeMap<u64, Led> = directory.groups.iter().zip(picks.iter().zip(&loads)).map(|(group, (pick, load))| {
-            (group.gid, Led { node: group.replicas[pick.index(group.replicas.len())].node, load: *load })
+        let mut leaders: BTreeMap<u64, GroupLeader> = registry.groups.iter().zip(picks.iter().zip(&loads)).map(|(group, (pick, load))| {
+            (group.gid, GroupLeader { node: group.replicas[pick.index(group.replicas.len())].node, load: *load })
         }).collect();
-        let held = BTreeSet::new();
-        let fit = |_: &GroupRecord, _: u64| true;
-        let at_once = leadership::spread(&directory, &led, &held, fit, 4);
-        let groups: BTreeSet<u64> = at_once.iter().map(|transfer| transfer.gid).collect();
-        prop_assert_eq!(groups.len(), at_once.len(), "a leader is sent two ways: {:?}", at_once);
+        let pinned = BTreeSet::new();
+        let can_lead = |_: &GroupRecord, _: u64| true;
+        let concurrent = leader_balance::plan_transfers(&registry, &leaders, &pinned, can_lead, 4);
+        let groups: BTreeSet<u64> = concurrent.iter().map(|transfer| transfer.gid).collect();
+        prop_assert_eq!(groups.len(), concurrent.len(), "a leader is sent two ways: {:?}", concurrent);
         let mut moves = 0;
         loop {
-            let next = leadership::spread(&directory, &led, &held, fit, 1);
+            let next = leader_balance::plan_transfers(&registry, &leaders, &pinned, can_lead, 1);
             let Some(transfer) = next.first() else { break };
-            let group = directory.group(transfer.gid).expect("known");
-            prop_assert!(group.is_on(transfer.to) && led[&transfer.gid].node == transfer.from);
-            let for_count = count(&led, transfer.from) >= count(&led, transfer.to) + 2;
-            let heavier = |led: &BTreeMap<u64, Led>| Some(load(led, transfer.from)?.max(load(led, transfer.to)?));
-            let before = heavier(&led);
-            led.get_mut(&transfer.gid).expect("led").node = transfer.to;
-            if !for_count && !directory.node(transfer.from).expect("known").drained {
-                prop_assert!(before.is_some() && heavier(&led) < before, "moved for nothing: {:?}", transfer);
+            let group = registry.group(transfer.gid).expect("known");
+            prop_assert!(group.has_replica_on(transfer.to) && leaders[&transfer.gid].node == transfer.from);
+            let for_count = leader_count(&leaders, transfer.from) >= leader_count(&leaders, transfer.to) + 2;
+            let heavier = |leaders: &BTreeMap<u64, GroupLeader>| Some(leader_load(leaders, transfer.from)?.max(leader_load(leaders, transfer.to)?));
+            let before = heavier(&leaders);
+            leaders.get_mut(&transfer.gid).expect("led").node = transfer.to;
+            if !for_count && !registry.node(transfer.from).expect("known").drained {
+                prop_assert!(before.is_some() && heavier(&leaders) < before, "moved for nothing: {:?}", transfer);
             }
             moves += 1;
             prop_assert!(moves <= 200, "it goes on and on");
         }
         loop {
-            let next = leadership::spread(&directory, &led, &held, fit, 2);
+            let next = leader_balance::plan_transfers(&registry, &leaders, &pinned, can_lead, 2);
             let Some(first) = next.first() else { break };
-            let heavier = |led: &BTreeMap<u64, Led>| Some(load(led, first.from)?.max(load(led, first.to)?));
-            let (before, is_exchange) = (heavier(&led), next.len() == 2 && (next[1].to, next[1].from) == (first.from, first.to));
-            next.iter().for_each(|transfer| led.get_mut(&transfer.gid).expect("led").node = transfer.to);
-            prop_assert!(!is_exchange || heavier(&led) < before, "exchanged for nothing: {:?}", next);
+            let heavier = |leaders: &BTreeMap<u64, GroupLeader>| Some(leader_load(leaders, first.from)?.max(leader_load(leaders, first.to)?));
+            let (before, is_exchange) = (heavier(&leaders), next.len() == 2 && (next[1].to, next[1].from) == (first.from, first.to));
+            next.iter().for_each(|transfer| leaders.get_mut(&transfer.gid).expect("led").node = transfer.to);
+            prop_assert!(!is_exchange || heavier(&leaders) < before, "exchanged for nothing: {:?}", next);
             moves += next.len();
             prop_assert!(moves <= 200, "it goes on and on");
         }
-        for (gid, Led { node, load: own }) in &led {
-            let group = directory.group(*gid).expect("known");
+        for (gid, GroupLeader { node, load: own }) in &leaders {
+            let group = registry.group(*gid).expect("known");
             let others = group.replicas.iter().map(|replica| replica.node);
-            for other in others.filter(|node| !directory.node(*node).expect("known").drained) {
-                let (here, there) = (count(&led, *node), count(&led, other));
-                prop_assert!(here <= there + 1, "group {} could go to node {}", gid, other);
-                let drained = directory.node(*node).expect("known").drained;
+            for other in others.filter(|node| !registry.node(*node).expect("known").drained) {
+                let (from_count, to_count) = (leader_count(&leaders, *node), leader_count(&leaders, other));
+                prop_assert!(from_count <= to_count + 1, "group {} could go to node {}", gid, other);
+                let drained = registry.node(*node).expect("known").drained;
                 prop_assert!(!drained || other == *node, "a drained node leads");
-                if here == there + 1
-                    && let (Some(own), Some(from), Some(to)) = (*own, load(&led, *node), load(&led, other))
+                if from_count == to_count + 1
+                    && let (Some(own), Some(from), Some(to)) = (*own, leader_load(&leaders, *node), leader_load(&leaders, other))
                 {
                     let after = (from - own).max(to + own);
                     prop_assert!(after + from / 8 >= from, "group {} would do better on node {}", gid, other);
@@ -245,62 +251,67 @@ proptest! {
 }
 
 /// How many replicas each node has.
-fn hosted(directory: &Directory) -> Vec<usize> {
-    let count = |node: &NodeRecord| directory.groups.iter().filter(|group| group.is_on(node.node)).count();
-    directory.nodes.iter().map(count).collect()
+fn replica_counts(registry: &Registry) -> Vec<usize> {
+    let count =
+        |node: &NodeRecord| registry.groups.iter().filter(|group| group.has_replica_on(node.node)).count();
+    registry.nodes.iter().map(count).collect()
 }
 
 #[test]
-fn an_empty_node_gets_followers_first_and_nothing_while_a_node_is_silent() {
+fn balancing_moves_followers_first_and_pauses_for_suspect_nodes() {
     let group = |gid| GroupRecord {
         gid,
-        replicas: (1..=3).map(on).collect(),
+        replicas: (1..=3).map(replica_on).collect(),
         initialised: true,
         ..GroupRecord::default()
     };
-    let directory = Directory {
+    let registry = Registry {
         nodes: (1..=4).map(node).collect(),
         groups: (0..=3).map(group).collect(),
-        ..Directory::default()
+        ..Registry::default()
     };
     let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
     let next = |health: &BTreeMap<u64, Health>, leader: u64| {
-        let change = balance(&directory, health, |_, node| node == leader);
+        let change = balance(&registry, health, |_, node| node == leader);
         change.map(|change| (change.gid, change.add, change.remove))
     };
     assert_eq!(next(&health, 1), Some((1, 4, 2)));
     assert_eq!(next(&health, 2), Some((1, 4, 1)));
     for silent in [3, 4] {
-        health.insert(silent, Health::Away);
+        health.insert(silent, Health::Suspect);
         assert_eq!(next(&health, 1), None, "node {silent} is silent");
         health.insert(silent, Health::Alive);
     }
 }
 
 /// How many groups a node leads.
-fn count(led: &BTreeMap<u64, Led>, node: u64) -> usize {
-    led.values().filter(|led| led.node == node).count()
+fn leader_count(leaders: &BTreeMap<u64, GroupLeader>, node: u64) -> usize {
+    leaders.values().filter(|leaders| leaders.node == node).count()
 }
 
 /// What that costs it, if it is known of all of them.
-fn load(led: &BTreeMap<u64, Led>, node: u64) -> Option<u64> {
-    led.values().filter(|led| led.node == node).map(|led| led.load).sum()
+fn leader_load(leaders: &BTreeMap<u64, GroupLeader>, node: u64) -> Option<u64> {
+    leaders.values().filter(|leaders| leaders.node == node).map(|leaders| leaders.load).sum()
 }
 
 #[test]
-fn a_busy_leader_gets_a_node_for_itself_once_all_loads_are_known() {
-    let group =
-        |gid| GroupRecord { gid, replicas: vec![on(1), on(2)], initialised: true, ..GroupRecord::default() };
-    let directory = Directory {
+fn busy_leader_is_isolated_once_all_loads_are_known() {
+    let group = |gid| GroupRecord {
+        gid,
+        replicas: vec![replica_on(1), replica_on(2)],
+        initialised: true,
+        ..GroupRecord::default()
+    };
+    let registry = Registry {
         nodes: vec![node(1), node(2)],
         groups: (1..=3).map(group).collect(),
-        ..Directory::default()
+        ..Registry::default()
     };
     let next = |idle: Option<u64>| {
-        let led = [(1, 1, Some(900)), (2, 1, Some(300)), (3, 2, idle)];
-        let led = led.map(|(gid, node, load)| (gid, Led { node, load })).into();
-        let transfers = leadership::spread(&directory, &led, &BTreeSet::new(), |_, _| true, 4);
-        transfers.iter().map(|one| (one.gid, one.from, one.to)).collect::<Vec<_>>()
+        let leaders = [(1, 1, Some(900)), (2, 1, Some(300)), (3, 2, idle)];
+        let leaders = leaders.map(|(gid, node, load)| (gid, GroupLeader { node, load })).into();
+        let transfers = leader_balance::plan_transfers(&registry, &leaders, &BTreeSet::new(), |_, _| true, 4);
+        transfers.iter().map(|item| (item.gid, item.from, item.to)).collect::<Vec<_>>()
     };
     assert_eq!(next(Some(100)), [(2, 1, 2)], "one node has 900 then, and the other 400");
     assert!(next(Some(800)).is_empty(), "1100 on the other node are hardly better than 1200 on this one");
@@ -308,17 +319,21 @@ fn a_busy_leader_gets_a_node_for_itself_once_all_loads_are_known() {
 }
 
 #[test]
-fn two_busy_leaders_part_although_every_node_leads_as_many() {
-    let group =
-        |gid| GroupRecord { gid, replicas: vec![on(1), on(2)], initialised: true, ..GroupRecord::default() };
+fn busy_leaders_are_separated_by_a_swap() {
+    let group = |gid| GroupRecord {
+        gid,
+        replicas: vec![replica_on(1), replica_on(2)],
+        initialised: true,
+        ..GroupRecord::default()
+    };
     let (nodes, groups) = (vec![node(1), node(2)], (1..=4).map(group).collect());
-    let directory = Directory { nodes, groups, ..Directory::default() };
-    let next = |second, held: &[u64], most| {
-        let led = [(1, 1, 900), (2, 1, second), (3, 2, 30), (4, 2, 10)];
-        let led = led.map(|(gid, node, load)| (gid, Led { node, load: Some(load) })).into();
-        let held = held.iter().copied().collect();
-        let transfers = leadership::spread(&directory, &led, &held, |_, _| true, most);
-        transfers.iter().map(|one| (one.gid, one.to)).collect::<Vec<_>>()
+    let registry = Registry { nodes, groups, ..Registry::default() };
+    let next = |second, pinned: &[u64], max| {
+        let leaders = [(1, 1, 900), (2, 1, second), (3, 2, 30), (4, 2, 10)];
+        let leaders = leaders.map(|(gid, node, load)| (gid, GroupLeader { node, load: Some(load) })).into();
+        let pinned = pinned.iter().copied().collect();
+        let transfers = leader_balance::plan_transfers(&registry, &leaders, &pinned, |_, _| true, max);
+        transfers.iter().map(|item| (item.gid, item.to)).collect::<Vec<_>>()
     };
     assert_eq!(next(800, &[], 4), [(1, 2), (3, 1)], "910 and 830, and there it ends");
     assert_eq!(next(800, &[1, 4], 4), [(2, 2), (3, 1)], "of those that may move");
@@ -330,26 +345,26 @@ fn node(node: u64) -> NodeRecord {
     NodeRecord { node, disk: node, address: format!("h{node}:1"), ..NodeRecord::default() }
 }
 
-fn on(node: u64) -> Replica {
+fn replica_on(node: u64) -> Replica {
     Replica { node, member: node, disk: node }
 }
 
 #[test]
-fn a_new_replica_whose_node_is_lost_goes_elsewhere_or_back() {
-    let change = Change { joins: 4, goes: vec![on(3)], ..Change::default() };
+fn change_to_lost_node_is_redirected_or_rolled_back() {
+    let change = ReplicaChange { adding_node: 4, removing: vec![replica_on(3)], ..ReplicaChange::default() };
     let group = GroupRecord {
         gid: 1,
-        replicas: vec![on(1), on(2), on(4)],
+        replicas: vec![replica_on(1), replica_on(2), replica_on(4)],
         initialised: true,
         change: Some(change),
         ..GroupRecord::default()
     };
-    let directory =
-        Directory { nodes: (1..=5).map(node).collect(), groups: vec![group], ..Directory::default() };
+    let registry =
+        Registry { nodes: (1..=5).map(node).collect(), groups: vec![group], ..Registry::default() };
     let mut health: BTreeMap<u64, Health> = (1..=5).map(|node| (node, Health::Alive)).collect();
     health.insert(4, Health::Lost);
     let next = |health: &BTreeMap<u64, Health>| {
-        let changes = plan(&directory, health, 0).changes;
+        let changes = plan(&registry, health, 0).changes;
         let [change] = changes.as_slice() else { panic!("one change: {changes:?}") };
         (change.add, change.remove)
     };
@@ -359,185 +374,224 @@ fn a_new_replica_whose_node_is_lost_goes_elsewhere_or_back() {
 }
 
 /// A group on nodes 1 to 3, some of which have come with other disks than those that it was on.
-fn wiped(gid: u64, nodes: &[u64]) -> GroupRecord {
-    let new = |node| if nodes.contains(&node) { Replica { member: 10 + node, ..on(node) } } else { on(node) };
-    let goes = nodes.iter().map(|node| Replica { disk: 99, ..on(*node) }).collect();
-    let change = Change { joins: nodes[0], goes, first_new: 10, ..Change::default() };
+fn group_with_wiped_disks(gid: u64, nodes: &[u64]) -> GroupRecord {
+    let new = |node| {
+        if nodes.contains(&node) {
+            Replica { member: 10 + node, ..replica_on(node) }
+        } else {
+            replica_on(node)
+        }
+    };
+    let removals = nodes.iter().map(|node| Replica { disk: 99, ..replica_on(*node) }).collect();
+    let change = ReplicaChange {
+        adding_node: nodes[0],
+        removing: removals,
+        first_new_member: 10,
+        ..ReplicaChange::default()
+    };
     let replicas = (1..=3).map(new).collect();
     GroupRecord { gid, replicas, initialised: true, change: Some(change), ..GroupRecord::default() }
 }
 
 #[test]
-fn a_node_that_was_away_for_long_and_lost_its_disk_stays_in_its_groups() {
-    let (nodes, groups) = ((1..=3).map(node).collect(), vec![wiped(1, &[3])]);
-    let directory = Directory { nodes, groups, ..Directory::default() };
+fn change_is_not_rolled_back_to_a_wiped_disk() {
+    let (nodes, groups) = ((1..=3).map(node).collect(), vec![group_with_wiped_disks(1, &[3])]);
+    let registry = Registry { nodes, groups, ..Registry::default() };
     let health = [(1, Health::Alive), (2, Health::Alive), (3, Health::Lost)].into();
-    assert!(plan(&directory, &health, 2).changes.is_empty(), "the disk of the old replica is gone");
+    assert!(plan(&registry, &health, 2).changes.is_empty(), "the disk of the old replica is gone");
 }
 
 #[test]
-fn a_change_that_waits_for_a_lost_node_gets_another_or_says_so() {
+fn change_blocked_by_lost_node_gets_replacement_or_reports_blocker() {
     // Node 3 is being removed: node 1 alone would be no majority.
-    let change = Some(Change { goes: vec![on(3)], first_new: 10, ..Change::default() });
-    let removal = GroupRecord { replicas: vec![on(1), on(2)], change, ..wiped(1, &[2]) };
+    let change = Some(ReplicaChange {
+        removing: vec![replica_on(3)],
+        first_new_member: 10,
+        ..ReplicaChange::default()
+    });
+    let removal = GroupRecord {
+        replicas: vec![replica_on(1), replica_on(2)],
+        change,
+        ..group_with_wiped_disks(1, &[2])
+    };
     // Node 2 came with a new disk while node 3 was joining, and never got its vote.
-    let mut addition = wiped(1, &[2]);
-    addition.change.as_mut().expect("it changes").joins = 3;
-    let next = |group: &GroupRecord, nodes, silent| {
+    let mut addition = group_with_wiped_disks(1, &[2]);
+    addition.change.as_mut().expect("it changes").adding_node = 3;
+    let next = |group: &GroupRecord, nodes, node_health| {
         let (nodes, groups) = ((1..=nodes).map(node).collect(), vec![group.clone()]);
-        let health = (1..=4).map(|node| (node, if node == 2 { silent } else { Health::Alive })).collect();
-        plan(&Directory { nodes, groups, ..Directory::default() }, &health, 1)
+        let health =
+            (1..=4).map(|node| (node, if node == 2 { node_health } else { Health::Alive })).collect();
+        plan(&Registry { nodes, groups, ..Registry::default() }, &health, 1)
     };
     for group in [&removal, &addition] {
         let replaced = next(group, 4, Health::Lost);
-        let changes: Vec<_> = replaced.changes.iter().map(|one| (one.add, one.remove, one.cause())).collect();
-        assert_eq!((changes, replaced.room), (vec![(4, 2, Cause::Lost)], 0));
-        assert_eq!(next(group, 4, Health::Away).changes, [], "it may come back");
+        let changes: Vec<_> =
+            replaced.changes.iter().map(|item| (item.add, item.remove, item.cause())).collect();
+        assert_eq!((changes, replaced.free_slots), (vec![(4, 2, ChangeCause::Lost)], 0));
+        assert_eq!(next(group, 4, Health::Suspect).changes, [], "it may come back");
     }
     let stuck = next(&removal, 3, Health::Lost);
-    assert_eq!((stuck.changes.len(), stuck.room), (0, 1), "it holds up no other group");
-    assert!(stuck.obstacles[0].contains("group 1 cannot end without node 2"), "{stuck:?}");
-    let enough = GroupRecord { replicas: [1, 2, 4].map(on).into(), ..removal };
-    assert_eq!(next(&enough, 4, Health::Lost), Plan::default(), "nodes 1 and 4 end it");
+    assert_eq!((stuck.changes.len(), stuck.free_slots), (0, 1), "it holds up no other group");
+    assert!(stuck.blockers[0].contains("group 1 cannot end without node 2"), "{stuck:?}");
+    let enough = GroupRecord { replicas: [1, 2, 4].map(replica_on).into(), ..removal };
+    assert_eq!(next(&enough, 4, Health::Lost), PlacementPlan::default(), "nodes 1 and 4 end it");
 }
 
 /// A group on these nodes that has started and is not changing.
 fn group(gid: u64, nodes: &[u64]) -> GroupRecord {
-    let replicas = nodes.iter().copied().map(on).collect();
+    let replicas = nodes.iter().copied().map(replica_on).collect();
     GroupRecord { gid, replicas, initialised: true, ..GroupRecord::default() }
 }
 
 #[test]
-fn replicas_that_share_a_zone_part_when_there_is_another_one() {
+fn zone_conflict_is_fixed_when_a_free_zone_exists() {
     let zoned = |(at, zone): (u64, &str)| NodeRecord { zone: zone.to_owned(), ..node(at) };
     let nodes = (1..).zip(["a", "a", "b", "b", "c"]).map(zoned).collect();
-    let mut directory = Directory { nodes, groups: vec![group(1, &[1, 2, 3])], ..Directory::default() };
+    let mut registry = Registry { nodes, groups: vec![group(1, &[1, 2, 3])], ..Registry::default() };
     let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
-    assert_eq!(plan(&directory, &health, 2).changes, [], "nobody of the third zone is heard");
+    assert_eq!(plan(&registry, &health, 2).changes, [], "nobody of the third zone is heard");
     health.insert(5, Health::Alive);
-    let changes = plan(&directory, &health, 2).changes;
-    let said: Vec<_> = changes.iter().map(|one| (one.add, one.remove, one.cause())).collect();
-    assert_eq!(said, [(5, 2, Cause::Zone)]);
-    carry_out(&mut directory, &changes[0]);
-    directory.groups[0].change = None;
-    assert_eq!(plan(&directory, &health, 2).changes, []);
+    let changes = plan(&registry, &health, 2).changes;
+    let proposed: Vec<_> = changes.iter().map(|item| (item.add, item.remove, item.cause())).collect();
+    assert_eq!(proposed, [(5, 2, ChangeCause::Zone)]);
+    apply_change(&mut registry, &changes[0]);
+    registry.groups[0].change = None;
+    assert_eq!(plan(&registry, &health, 2).changes, []);
 }
 
 /// What the controller's leader asks every second, where most must be looked at to find nothing: one zone has room that nobody may use, or
 /// there is a zone too few. The bound is far above what it takes, so that a busy machine does not fail it.
 #[test]
 #[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "a test may look at the clock")]
-fn a_thousand_nodes_and_groups_take_no_time() {
+fn planning_is_fast_for_1000_nodes_and_groups() {
     let health = (1..=1000).map(|node| (node, Health::Alive)).collect();
     for zones in [["a", "b", "c"], ["a", "a", "b"]] {
         let zone = |at: u64| zones[(at as usize - 1).min(400) / 200].to_owned();
         let nodes = (1..=1000).map(|at| NodeRecord { zone: zone(at), ..node(at) }).collect();
         let spread = |gid| group(gid, &[1 + gid % 200, 201 + gid % 200, 401 + gid % 600]);
-        let directory = Directory { nodes, groups: (1..=1000).map(spread).collect(), ..Directory::default() };
-        let first = |group: &GroupRecord| (group.gid, Led { node: group.replicas[0].node, load: Some(1) });
-        let led = directory.groups.iter().map(first).collect();
+        let registry = Registry { nodes, groups: (1..=1000).map(spread).collect(), ..Registry::default() };
+        let first =
+            |group: &GroupRecord| (group.gid, GroupLeader { node: group.replicas[0].node, load: Some(1) });
+        let leaders = registry.groups.iter().map(first).collect();
         let start = std::time::Instant::now();
-        let changes = plan(&directory, &health, 2).changes;
-        let even = balance(&directory, &health, |_, _| false);
-        let transfers = leadership::spread(&directory, &led, &BTreeSet::new(), |_, _| true, 4);
-        let took = start.elapsed();
-        println!("zones {zones:?}: {took:?}");
+        let changes = plan(&registry, &health, 2).changes;
+        let even = balance(&registry, &health, |_, _| false);
+        let transfers = leader_balance::plan_transfers(&registry, &leaders, &BTreeSet::new(), |_, _| true, 4);
+        let elapsed = start.elapsed();
+        println!("zones {zones:?}: {elapsed:?}");
         assert_eq!((changes.len(), even.is_some(), transfers.len()), (0, zones[1] == "a", 4));
-        assert!(took.as_millis() < 1000, "with zones {zones:?} a look took {took:?}");
+        assert!(elapsed.as_millis() < 1000, "with zones {zones:?} a look took {elapsed:?}");
     }
 }
 
 #[test]
-fn a_lost_replica_goes_before_a_drained_one() {
+fn lost_replica_is_replaced_before_drained_one() {
     let nodes = (1..=7).map(|at| NodeRecord { drained: at == 1, ..node(at) }).collect();
-    let directory = Directory {
+    let registry = Registry {
         nodes,
         groups: vec![group(1, &[1, 2, 3]), group(2, &[2, 3, 4, 5, 6])],
-        ..Directory::default()
+        ..Registry::default()
     };
     let health = (1..=7).map(|node| (node, if node == 6 { Health::Lost } else { Health::Alive })).collect();
-    let changes = plan(&directory, &health, 1).changes;
+    let changes = plan(&registry, &health, 1).changes;
     assert_eq!(changes.iter().map(|change| (change.gid, change.remove)).collect::<Vec<_>>(), [(2, 6)]);
 }
 
 #[test]
-fn a_replica_that_is_held_takes_no_room_and_a_lost_one_is_not_held() {
+fn deferred_change_uses_no_slot_and_lost_node_is_never_deferred() {
     let nodes = (1..=4).map(|at| NodeRecord { drained: at == 1, ..node(at) }).collect();
-    let directory =
-        Directory { nodes, groups: vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])], ..Directory::default() };
+    let registry =
+        Registry { nodes, groups: vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])], ..Registry::default() };
     let mut health: BTreeMap<u64, Health> = (1..=4).map(|node| (node, Health::Alive)).collect();
-    let hold = |change: &ChangeReplicas| (change.gid == 1).then(|| "held".to_owned());
-    let gids = |plan: &Plan| plan.changes.iter().map(|change| change.gid).collect::<Vec<_>>();
-    let drained = placement::plan(&directory, &health, &Stopped::new(), 1, hold);
-    assert_eq!((gids(&drained), drained.obstacles), (vec![2], vec!["held".to_owned()]));
+    let defer_reason = |change: &ChangeReplicas| (change.gid == 1).then(|| "held".to_owned());
+    let gids = |plan: &PlacementPlan| plan.changes.iter().map(|change| change.gid).collect::<Vec<_>>();
+    let drained = placement::plan(&registry, &health, &StoppedReplicaHealth::new(), 1, defer_reason);
+    assert_eq!((gids(&drained), drained.blockers), (vec![2], vec!["held".to_owned()]));
     health.insert(1, Health::Lost);
-    assert_eq!(gids(&placement::plan(&directory, &health, &Stopped::new(), 1, hold)), [1]);
+    assert_eq!(
+        gids(&placement::plan(&registry, &health, &StoppedReplicaHealth::new(), 1, defer_reason)),
+        [1]
+    );
 }
 
 #[test]
-fn a_stopped_replica_is_missed_by_its_own_group_only() {
+fn stopped_replica_affects_only_its_group() {
     let (nodes, groups) = ((1..=4).map(node).collect(), vec![group(1, &[1, 2, 3]), group(2, &[1, 2, 3])]);
-    let mut directory = Directory { nodes, groups, member_next: 10, ..Directory::default() };
+    let mut registry = Registry { nodes, groups, next_member: 10, ..Registry::default() };
     let health = (1..=4).map(|node| (node, Health::Alive)).collect();
-    let next = |directory: &Directory, stopped: &[(u64, Health)]| {
+    let next = |registry: &Registry, stopped: &[(u64, Health)]| {
         let stopped = stopped.iter().map(|(node, health)| ((2, *node), *health)).collect();
-        placement::plan(directory, &health, &stopped, 2, |_| None)
+        placement::plan(registry, &health, &stopped, 2, |_| None)
     };
-    let changes = |plan: &Plan| -> Vec<_> {
-        plan.changes.iter().map(|one| (one.gid, one.add, one.remove, one.cause())).collect()
+    let changes = |plan: &PlacementPlan| -> Vec<_> {
+        plan.changes.iter().map(|item| (item.gid, item.add, item.remove, item.cause())).collect()
     };
-    assert_eq!(changes(&next(&directory, &[(3, Health::Away)])), [], "it may run again");
-    let two = next(&directory, &[(3, Health::Lost), (1, Health::Away)]);
-    assert!(two.changes.is_empty() && two.obstacles[0].contains("group 2 has no majority"), "{two:?}");
-    let lost = next(&directory, &[(3, Health::Lost)]);
-    assert_eq!(changes(&lost), [(2, 4, 3, Cause::Lost)]);
-    let stopped = Stopped::from([((2, 3), Health::Lost)]);
-    let held = placement::plan(&directory, &health, &stopped, 2, |_| Some("held".to_owned()));
-    assert_eq!((changes(&held), held.obstacles), (vec![], vec!["held".to_owned()]), "its files can be read");
+    assert_eq!(changes(&next(&registry, &[(3, Health::Suspect)])), [], "it may run again");
+    let two = next(&registry, &[(3, Health::Lost), (1, Health::Suspect)]);
+    assert!(two.changes.is_empty() && two.blockers[0].contains("group 2 has no majority"), "{two:?}");
+    let lost = next(&registry, &[(3, Health::Lost)]);
+    assert_eq!(changes(&lost), [(2, 4, 3, ChangeCause::Lost)]);
+    let stopped = StoppedReplicaHealth::from([((2, 3), Health::Lost)]);
+    let deferred = placement::plan(&registry, &health, &stopped, 2, |_| Some("held".to_owned()));
+    assert_eq!(
+        (changes(&deferred), deferred.blockers),
+        (vec![], vec!["held".to_owned()]),
+        "its files can be read"
+    );
     for (stopped, moved) in [(1, 2), (2, 1)] {
-        let stopped = Stopped::from([((stopped, 3), Health::Away)]);
-        let even = placement::balance(&directory, &health, &stopped, |_, _| false);
+        let stopped = StoppedReplicaHealth::from([((stopped, 3), Health::Suspect)]);
+        let even = placement::balance(&registry, &health, &stopped, |_, _| false);
         assert_eq!(even.map(|change| change.gid), Some(moved));
     }
 
-    carry_out(&mut directory, &lost.changes[0]);
-    let both = next(&directory, &[(3, Health::Lost), (4, Health::Lost)]);
-    assert_eq!((changes(&both), both.room), (vec![], 2), "taken back, it would begin again");
-    assert!(both.obstacles[0].contains("group 2 cannot end without node 4"), "{both:?}");
-    let stuck = next(&directory, &[(3, Health::Lost), (1, Health::Away)]);
-    assert_eq!(stuck.room, 2, "a change that cannot end takes no room: {stuck:?}");
-    let successor = next(&directory, &[(4, Health::Lost)]);
-    assert_eq!(changes(&successor), [(2, 0, 4, Cause::Undo)], "the new one stopped, the old one runs");
+    apply_change(&mut registry, &lost.changes[0]);
+    let both = next(&registry, &[(3, Health::Lost), (4, Health::Lost)]);
+    assert_eq!((changes(&both), both.free_slots), (vec![], 2), "taken back, it would begin again");
+    assert!(both.blockers[0].contains("group 2 cannot end without node 4"), "{both:?}");
+    let stuck = next(&registry, &[(3, Health::Lost), (1, Health::Suspect)]);
+    assert_eq!(stuck.free_slots, 2, "a change that cannot end takes no room: {stuck:?}");
+    let successor = next(&registry, &[(4, Health::Lost)]);
+    assert_eq!(
+        changes(&successor),
+        [(2, 0, 4, ChangeCause::Rollback)],
+        "the new one stopped, the old one runs"
+    );
 }
 
 #[test]
-fn groups_that_lost_their_majority_hold_up_nobody() {
-    let replicas = [1, 2, 4].map(on).into();
+fn groups_without_quorum_do_not_block_other_repairs() {
+    let replicas = [1, 2, 4].map(replica_on).into();
     let healthy = GroupRecord { gid: 3, replicas, initialised: true, ..GroupRecord::default() };
-    let (nodes, groups) = ((1..=5).map(node).collect(), vec![wiped(1, &[1, 2]), wiped(2, &[1, 2]), healthy]);
-    let mut directory = Directory { nodes, groups, ..Directory::default() };
+    let (nodes, groups) = (
+        (1..=5).map(node).collect(),
+        vec![group_with_wiped_disks(1, &[1, 2]), group_with_wiped_disks(2, &[1, 2]), healthy],
+    );
+    let mut registry = Registry { nodes, groups, ..Registry::default() };
     let mut health: BTreeMap<u64, Health> = (1..=5).map(|node| (node, Health::Alive)).collect();
     health.insert(4, Health::Lost);
-    let now = plan(&directory, &health, 1);
+    let now = plan(&registry, &health, 1);
     let changes: Vec<_> = now.changes.iter().map(|change| (change.gid, change.add, change.remove)).collect();
     assert_eq!(changes, [(3, 5, 4)]);
-    assert!(now.obstacles.len() == 2 && now.obstacles[0].contains("group 1 has no majority"), "{now:?}");
-    let off = plan(&directory, &health, 0);
-    assert!(off.changes.is_empty() && off.obstacles[2].contains("replica-changes-max is 0"), "{off:?}");
-    directory.groups[0] = wiped(1, &[1]);
-    let later = plan(&directory, &health, 1);
+    assert!(now.blockers.len() == 2 && now.blockers[0].contains("group 1 has no majority"), "{now:?}");
+    let disabled = plan(&registry, &health, 0);
+    assert!(
+        disabled.changes.is_empty() && disabled.blockers[2].contains("replica-changes-max is 0"),
+        "{disabled:?}"
+    );
+    registry.groups[0] = group_with_wiped_disks(1, &[1]);
+    let later = plan(&registry, &health, 1);
     assert!(later.changes.is_empty(), "this one is changing");
-    let waits = "group 3 on node 4 is replaced when the change of group 1 has ended";
-    assert!(later.obstacles.iter().any(|obstacle| obstacle.contains(waits)), "{later:?}");
+    let queued = "group 3 on node 4 is replaced when the change of group 1 has ended";
+    assert!(later.blockers.iter().any(|blocker| blocker.contains(queued)), "{later:?}");
 }
 
 #[test]
-fn nodes_that_claim_the_same_address_are_named() {
-    let twin = NodeRecord { address: "h1:1".to_owned(), ..node(2) };
-    let directory = Directory { nodes: vec![node(1), twin, node(3)], ..Directory::default() };
+fn duplicate_node_addresses_are_reported() {
+    let duplicate = NodeRecord { address: "h1:1".to_owned(), ..node(2) };
+    let registry = Registry { nodes: vec![node(1), duplicate, node(3)], ..Registry::default() };
     let mut health: BTreeMap<u64, Health> = (1..=3).map(|node| (node, Health::Alive)).collect();
-    let obstacles = plan(&directory, &health, 1).obstacles;
+    let obstacles = plan(&registry, &health, 1).blockers;
     assert!(obstacles.len() == 1 && obstacles[0].contains("nodes 1 and 2 both"), "{obstacles:?}");
     health.insert(1, Health::Lost);
-    assert!(plan(&directory, &health, 1).obstacles.is_empty(), "its successor has its address");
+    assert!(plan(&registry, &health, 1).blockers.is_empty(), "its successor has its address");
 }

@@ -2,12 +2,12 @@
 //! every step.
 
 use flotilla_shardctrler::api::command::{
-    Bootstrap, ChangeReplicas, Command, Drain, Join, Kind, Leave, Lock, Move, NewGroup, Placed, Register,
-    Report, Unlock,
+    Bootstrap, ChangeReplicas, Command, Drain, FinishReplicaChange, Join, Kind, Leave, Lock, Move, NewGroup,
+    Register, Report, Unlock,
 };
 use flotilla_shardctrler::api::{GroupState, Replica};
-use flotilla_shardctrler::{Answer, Code, Options, Query, RowKey};
-use flotilla_shardctrler_testkit::{CLUSTER, World, bootstrap};
+use flotilla_shardctrler::{Code, Options, Query, QueryResult, RowKey};
+use flotilla_shardctrler_testkit::{CLUSTER, TestCtrler, bootstrap};
 use flotilla_types::{Bytes, Engine, Wire, WriteBatch};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -15,18 +15,24 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
 /// Bounds so small that short sequences reach them.
-fn small() -> Options {
-    Options { configs_kept_min: 3, configs_kept_max: 8, requests_kept: 4, torn_down_kept: 2, locks_max: 2 }
+fn small_options() -> Options {
+    Options {
+        retained_configs_min: 3,
+        retained_configs_max: 8,
+        cached_responses_max: 4,
+        retained_torn_down_groups: 2,
+        locks_max: 2,
+    }
 }
 
-fn word() -> impl Strategy<Value = String> {
+fn name_string() -> impl Strategy<Value = String> {
     prop_oneof![Just("a".to_owned()), Just("b".to_owned()), Just("c".to_owned()), any::<String>()]
 }
 
 fn register() -> impl Strategy<Value = Kind> {
     let cluster = prop_oneof![9 => Just(CLUSTER.to_owned()), 1 => Just("f".repeat(32)), 1 => any::<String>()];
     let address = prop_oneof![9 => (1u64..9).prop_map(|n| format!("h{n}:1")), 1 => any::<String>()];
-    (cluster, 0u64..6, 0u64..4, address, word()).prop_map(|(cluster, node, disk, address, zone)| {
+    (cluster, 0u64..6, 0u64..4, address, name_string()).prop_map(|(cluster, node, disk, address, zone)| {
         Kind::Register(Register { cluster, node, disk, address, zone })
     })
 }
@@ -36,7 +42,7 @@ fn join() -> impl Strategy<Value = Kind> {
     vec(group, 0..3).prop_map(|groups| Kind::Join(Join { groups }))
 }
 
-fn good_join() -> impl Strategy<Value = Kind> {
+fn valid_join() -> impl Strategy<Value = Kind> {
     (1u64..9).prop_map(|gid| Kind::Join(Join { groups: vec![NewGroup { gid, nodes: vec![1, 2] }] }))
 }
 
@@ -52,53 +58,64 @@ fn report() -> impl Strategy<Value = Kind> {
 
 fn lock() -> impl Strategy<Value = Kind> {
     let ttl = prop_oneof![0u64..100, any::<u64>()];
-    (word(), word(), ttl).prop_map(|(name, holder, ttl_ms)| {
-        let again = ttl_ms % 2 == 1;
-        Kind::Lock(Lock { name, holder, ttl_ms, again })
+    (name_string(), name_string(), ttl).prop_map(|(name, holder, ttl_ms)| {
+        let is_retry = ttl_ms % 2 == 1;
+        Kind::Lock(Lock { name, holder, ttl_ms, maybe_duplicate: is_retry })
     })
 }
 
 /// Commands of owners, nodes and people, mostly of numbers that exist.
 fn migration() -> impl Strategy<Value = Kind> {
     use flotilla_cloud_migration::command::{self as c, Kind as M};
-    use flotilla_cloud_migration::{Ack, Failure, Part, Target};
+    use flotilla_cloud_migration::{FreezeAck, JobFailure, JobTarget, UploadedPart};
     let empty = c::Empty {};
     // Mostly the first of everything, or hardly a sequence would get anywhere.
     let first = |rest: std::ops::Range<u64>| prop_oneof![9 => Just(1u64), 1 => rest];
     let (id, gid, node, file) = (first(0..4), first(1..9), 1u64..4, 0u32..3);
     let create = Just(M::Create(c::Create {
-        target: Some(Target { url: "s3://b".to_owned(), credentials_file: String::new() }),
+        target: Some(JobTarget { url: "s3://b".to_owned(), credentials_file: String::new() }),
         options: None,
     }));
-    let go = (prop_oneof![9 => 1i32..5, 1 => 0i32..8], prop_oneof![5 => Just(0u32), 1 => 0u32..101])
-        .prop_map(|(state, progress)| {
-            M::SetProgress(c::SetProgress { state, progress, detail: String::new() })
-        });
+    let set_progress =
+        (prop_oneof![9 => 1i32..5, 1 => 0i32..8], prop_oneof![5 => Just(0u32), 1 => 0u32..101]).prop_map(
+            |(state, progress)| M::SetProgress(c::SetProgress { state, progress, detail: String::new() }),
+        );
     let frozen = (gid.clone(), first(0..4)).prop_map(|(gid, freeze)| {
-        M::Frozen(c::Frozen { gid, freeze, ack: Some(Ack { index: 1, term: 1, counters: 1 }) })
+        M::GroupFrozen(c::GroupFrozen {
+            gid,
+            freeze,
+            ack: Some(FreezeAck { index: 1, term: 1, write_counter_sum: 1 }),
+        })
     });
     let code = prop_oneof![Just("pin_lost".to_owned()), Just("x".to_owned())];
-    let failure = code.prop_map(|code| Failure { code, ..Failure::default() });
+    let failure = code.prop_map(|code| JobFailure { code, ..JobFailure::default() });
     let plan = (
         gid.clone(),
         prop_oneof![4 => Just(0u32), 1 => 0u32..3],
         vec((0u32..12, 0u64..100), 0..3),
         any::<bool>(),
     )
-        .prop_map(|(gid, from, files, last)| {
-            let cut = |(shard, bytes)| c::Planned { shard, bytes, ..c::Planned::default() };
-            M::FilesPlanned(c::FilesPlanned { gid, from, files: files.into_iter().map(cut).collect(), last })
+        .prop_map(|(gid, offset, files, last)| {
+            let planned = |(shard, bytes)| c::FilePlan { shard, bytes, ..c::FilePlan::default() };
+            M::FilesPlanned(c::FilesPlanned {
+                gid,
+                offset,
+                files: files.into_iter().map(planned).collect(),
+                last,
+            })
         });
     let dumped = (file.clone(), 0u64..3).prop_map(|(file, length)| {
         let (blake3, rows) = (vec![1; 32].into(), 1);
-        let dumped = flotilla_cloud_migration::Dumped { length, rows, blake3, ..Default::default() };
-        M::FileDumped(c::FileDumped { file, dumped: Some(dumped) })
+        let dumped = flotilla_cloud_migration::FileMeta { length, rows, blake3, ..Default::default() };
+        M::FileDumped(c::FileDumped { file, meta: Some(dumped) })
     });
-    let upload = (file.clone(), word(), word(), 0u64..3).prop_map(|(file, replaces, upload, part_bytes)| {
-        M::UploadCreated(c::UploadCreated { file, replaces, upload, part_bytes })
-    });
-    let parts = (file.clone(), word(), vec(0u32..4, 0..3)).prop_map(|(file, upload, numbers)| {
-        let part = |number| Part { number, etag: "e".to_owned() };
+    let upload = (file.clone(), name_string(), name_string(), 0u64..3).prop_map(
+        |(file, replaces, upload, part_bytes)| {
+            M::UploadCreated(c::UploadCreated { file, replaces, upload, part_bytes })
+        },
+    );
+    let parts = (file.clone(), name_string(), vec(0u32..4, 0..3)).prop_map(|(file, upload, numbers)| {
+        let part = |number| UploadedPart { number, etag: "e".to_owned() };
         M::PartsDone(c::PartsDone { file, upload, parts: numbers.into_iter().map(part).collect() })
     });
     let kind = prop_oneof![
@@ -106,26 +123,26 @@ fn migration() -> impl Strategy<Value = Kind> {
         1 => Just(M::Cancel(empty)),
         1 => Just(M::Retry(empty)),
         1 => any::<bool>().prop_map(|force| M::Forget(c::Forget { force })),
-        3 => node.clone().prop_map(|node| M::Claim(c::OfNode { node })),
+        3 => node.clone().prop_map(|node| M::Claim(c::NodeRef { node })),
         2 => Just(M::Renew(empty)),
         1 => Just(M::Release(empty)),
-        6 => go,
-        3 => Just(M::Pin(empty)),
+        6 => set_progress,
+        3 => Just(M::PinConfig(empty)),
         6 => frozen,
-        4 => gid.clone().prop_map(|gid| M::Proven(c::OfGroup { gid })),
+        4 => gid.clone().prop_map(|gid| M::FreezeVerified(c::GroupRef { gid })),
         1 => failure.clone().prop_map(M::Fail),
         1 => (gid.clone(), failure).prop_map(|(gid, failure)| M::GroupFailed(c::GroupFailed { gid, failure: Some(failure) })),
-        4 => (gid, node, prop_oneof![4 => Just(0u32), 1 => 0u32..3]).prop_map(|(gid, node, after)| M::Assign(c::Assign { gid, node, after })),
+        4 => (gid, node, prop_oneof![4 => Just(0u32), 1 => 0u32..3]).prop_map(|(gid, node, previous_assignment)| M::Assign(c::Assign { gid, node, previous_assignment })),
         4 => plan,
         4 => dumped,
         2 => upload,
         2 => parts,
-        3 => (file, word()).prop_map(|(file, etag)| M::FileDone(c::FileDone { file, etag })),
+        3 => (file, name_string()).prop_map(|(file, etag)| M::FileDone(c::FileDone { file, etag })),
         3 => (0u64..3, 0i32..4).prop_map(|(restore, step)| {
-            M::Restore(c::Restore { restore, step, config: restore, ..c::Restore::default() })
+            M::Restore(c::RestoreAction { restore, step, config: restore, ..c::RestoreAction::default() })
         }),
-        2 => (0i32..4, 0u64..9).prop_map(|(undo, of)| {
-            M::CompensationDone(c::CompensationDone { undo, of, unreached: of % 2 == 1 })
+        2 => (0i32..4, 0u64..9).prop_map(|(undo, id)| {
+            M::CompensationDone(c::CompensationDone { undo, id, thaw_unconfirmed: id % 2 == 1 })
         }),
     ];
     (id, first(0..4), prop::option::weighted(0.98, kind))
@@ -139,31 +156,33 @@ fn replicas() -> impl Strategy<Value = Kind> {
             Kind::ChangeReplicas(ChangeReplicas { gid, incarnation, add, remove, cause })
         },
     );
-    let placed = (0u64..9, 0u64..30, 0u64..60, vec(1000u64..1040, 0..4)).prop_map(
-        |(gid, incarnation, revision, members)| Kind::Placed(Placed { gid, incarnation, revision, members }),
+    let finished = (0u64..9, 0u64..30, 0u64..60, vec(1000u64..1040, 0..4)).prop_map(
+        |(gid, incarnation, revision, members)| {
+            Kind::FinishReplicaChange(FinishReplicaChange { gid, incarnation, revision, members })
+        },
     );
     let drain =
         (0u64..6, prop::bool::weighted(0.2)).prop_map(|(node, undo)| Kind::Drain(Drain { node, undo }));
-    prop_oneof![3 => change, 1 => placed, 1 => drain]
+    prop_oneof![3 => change, 1 => finished, 1 => drain]
 }
 
 fn kind() -> impl Strategy<Value = Kind> {
-    let wild = (any::<u32>(), vec(any::<u64>(), 0..3)).prop_map(|(shards, numbers)| {
+    let arbitrary_bootstrap = (any::<u32>(), vec(any::<u64>(), 0..3)).prop_map(|(shards, numbers)| {
         let controllers = numbers.iter().map(|n| Replica { node: *n, member: *n, disk: *n }).collect();
         Kind::Bootstrap(Bootstrap { cluster: CLUSTER.into(), shards: shards % 20_000, controllers })
     });
     prop_oneof![
-        1 => wild,
+        1 => arbitrary_bootstrap,
         3 => register(),
         2 => join(),
-        4 => good_join(),
+        4 => valid_join(),
         3 => vec(0u64..9, 0..3).prop_map(|gids| Kind::Leave(Leave { gids })),
         3 => (0u32..12, 0u64..9).prop_map(|(shard, gid)| Kind::Move(Move { shard, gid })),
         4 => report(),
         6 => migration(),
         2 => replicas(),
         3 => lock(),
-        1 => (word(), 0u64..9).prop_map(|(name, token)| Kind::Unlock(Unlock { name, token })),
+        1 => (name_string(), 0u64..9).prop_map(|(name, token)| Kind::Unlock(Unlock { name, token })),
     ]
 }
 
@@ -174,94 +193,94 @@ fn command() -> impl Strategy<Value = Command> {
 }
 
 /// What every present group says once all is settled.
-fn settle_all(world: &mut World) {
-    let settled = world.machine.latest().num;
-    for group in world.machine.directory().groups.clone() {
+fn settle_all(ctrler: &mut TestCtrler) {
+    let settled = ctrler.state_machine.latest_config().num;
+    for group in ctrler.state_machine.registry().groups.clone() {
         if group.state() != GroupState::TornDown {
             let (gid, incarnation) = (group.gid, group.incarnation);
             let report =
                 Report { gid, incarnation, initialised: true, settled, member: group.replicas[0].member };
-            assert_eq!(world.apply(Kind::Report(report)).code(), Code::Ok);
+            assert_eq!(ctrler.apply(Kind::Report(report)).code(), Code::Ok);
         }
     }
 }
 
 /// Nothing is left of what all have settled.
-fn check_tidy(world: &World) {
-    let groups = &world.machine.directory().groups;
+fn assert_garbage_collected(ctrler: &TestCtrler) {
+    let groups = &ctrler.state_machine.registry().groups;
     assert!(groups.iter().all(|group| group.state() != GroupState::Leaving));
     let torn_down = groups.iter().filter(|group| group.state() == GroupState::TornDown);
-    assert!(torn_down.count() <= small().torn_down_kept);
-    let Answer::Status(status) = world.query(Query::Status) else { panic!("not a status") };
-    assert!(status.config + 1 - status.config_oldest <= small().configs_kept_min);
+    assert!(torn_down.count() <= small_options().retained_torn_down_groups);
+    let QueryResult::Status(status) = ctrler.query(Query::Status) else { panic!("not a status") };
+    assert!(status.config + 1 - status.config_oldest <= small_options().retained_configs_min);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn any_sequence_keeps_the_invariants(
+    fn random_commands_preserve_invariants(
         shards in 1u32..12, steps in vec((command(), prop::bool::weighted(0.05)), 1..60),
     ) {
-        let mut world = World::cluster(small(), shards, 3);
+        let mut ctrler = TestCtrler::bootstrapped(small_options(), shards, 3);
         for (command, settle) in steps {
-            let response = world.command(command.clone());
+            let response = ctrler.apply_command(command.clone());
             if command.request_id != 0 {
-                prop_assert_eq!(world.command(command), response, "the same id answers the same");
+                prop_assert_eq!(ctrler.apply_command(command), response, "the same id answers the same");
             }
             if settle {
-                settle_all(&mut world);
+                settle_all(&mut ctrler);
             }
-            let Answer::Status(status) = world.query(Query::Status) else { panic!("not a status") };
-            prop_assert!(status.config + 1 - status.config_oldest <= small().configs_kept_max);
+            let QueryResult::Status(status) = ctrler.query(Query::Status) else { panic!("not a status") };
+            prop_assert!(status.config + 1 - status.config_oldest <= small_options().retained_configs_max);
         }
-        settle_all(&mut world);
-        if !world.live().is_empty() {
-            check_tidy(&world);
+        settle_all(&mut ctrler);
+        if !ctrler.live_groups().is_empty() {
+            assert_garbage_collected(&ctrler);
         }
     }
 
     /// Sequences about one migration of one group, with somebody who moves shards meanwhile.
     #[test]
-    fn migrations_keep_the_invariants(
-        steps in vec(prop_oneof![12 => migration(), 1 => good_join(), 1 => (0u32..4, 1u64..9)
+    fn random_migration_commands_preserve_invariants(
+        steps in vec(prop_oneof![12 => migration(), 1 => valid_join(), 1 => (0u32..4, 1u64..9)
             .prop_map(|(shard, gid)| Kind::Move(Move { shard, gid }))], 1..120),
     ) {
-        let mut world = World::cluster(small(), 4, 3);
-        world.apply(Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1, 2] }] }));
-        settle_all(&mut world);
+        let mut ctrler = TestCtrler::bootstrapped(small_options(), 4, 3);
+        ctrler.apply(Kind::Join(Join { groups: vec![NewGroup { gid: 1, nodes: vec![1, 2] }] }));
+        settle_all(&mut ctrler);
         for kind in steps {
-            world.apply(kind);
+            ctrler.apply(kind);
         }
     }
 
     #[test]
-    fn commands_before_birth_are_refused_and_store_nothing(commands in vec(command(), 1..20)) {
-        let mut world = World::new(small());
+    fn commands_before_bootstrap_are_refused_and_store_nothing(commands in vec(command(), 1..20)) {
+        let mut ctrler = TestCtrler::new(small_options());
         for command in commands {
             if !matches!(command.kind, Some(Kind::Bootstrap(_))) {
-                prop_assert_ne!(world.command(command).code(), Code::Ok);
+                prop_assert_ne!(ctrler.apply_command(command).code(), Code::Ok);
             }
         }
-        prop_assert_eq!(world.digest(), World::new(small()).digest());
+        prop_assert_eq!(ctrler.digest(), TestCtrler::new(small_options()).digest());
     }
 
     #[test]
-    fn any_bytes_are_a_command_or_not(inputs in vec(vec(any::<u8>(), 0..80), 1..20)) {
-        let mut world = World::cluster(small(), 4, 2);
+    fn arbitrary_bytes_preserve_invariants(inputs in vec(vec(any::<u8>(), 0..80), 1..20)) {
+        let mut ctrler = TestCtrler::bootstrapped(small_options(), 4, 2);
         for input in inputs {
             if let Ok(command) = Command::decode_from(Bytes::from(input)) {
-                world.command(command);
+                ctrler.apply_command(command);
             }
         }
     }
 
     /// Bytes that begin as a real command and then go wrong reach deeper than noise.
     #[test]
-    fn damaged_commands_do_no_harm(
+    fn corrupted_commands_preserve_invariants(
         commands in vec((command(), any::<prop::sample::Index>(), any::<u8>()), 1..20),
     ) {
-        let mut world = World::cluster(small(), 4, 2);
+        let mut ctrler = TestCtrler::bootstrapped(small_options(), 4, 2);
         for (command, at, byte) in commands {
             let mut bytes = command.to_bytes().to_vec();
             if !bytes.is_empty() {
@@ -269,47 +288,47 @@ proptest! {
                 bytes[at] = byte;
             }
             if let Ok(command) = Command::decode_from(bytes.into()) {
-                world.command(command);
+                ctrler.apply_command(command);
             }
         }
     }
 }
 
 #[test]
-fn a_cluster_is_born_once() {
-    let mut world = World::new(Options::default());
-    assert_eq!(world.apply(bootstrap(8, 3)).code(), Code::Ok);
-    let digest = world.digest();
-    assert_eq!(world.apply(bootstrap(8, 3)).code(), Code::Ok);
-    assert_eq!(world.apply(bootstrap(9, 3)).code(), Code::Refused);
-    assert_eq!(world.digest(), digest);
+fn bootstrap_is_idempotent_and_immutable() {
+    let mut ctrler = TestCtrler::new(Options::default());
+    assert_eq!(ctrler.apply(bootstrap(8, 3)).code(), Code::Ok);
+    let digest = ctrler.digest();
+    assert_eq!(ctrler.apply(bootstrap(8, 3)).code(), Code::Ok);
+    assert_eq!(ctrler.apply(bootstrap(9, 3)).code(), Code::Refused);
+    assert_eq!(ctrler.digest(), digest);
 }
 
 /// The sequences above are no idle talk: they reach what they are meant to reach.
 #[test]
-fn sequences_reach_every_corner() {
+fn random_commands_cover_expected_outcomes() {
     let mut runner = TestRunner::deterministic();
     let sequence = vec((command(), prop::bool::weighted(0.05)), 60);
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..300 {
         let steps = sequence.new_tree(&mut runner).expect("a strategy without filters").current();
-        let mut world = World::cluster(small(), 5, 3);
+        let mut ctrler = TestCtrler::bootstrapped(small_options(), 5, 3);
         for (command, settle) in steps {
             let name = command.kind.as_ref().map_or("none".to_owned(), |kind| format!("{kind:?}"));
             let name = name.split('(').next().unwrap_or_default().to_owned();
             let fresh = command.request_id == 0;
-            let code = world.command(command).code();
+            let code = ctrler.apply_command(command).code();
             seen.extend(fresh.then(|| format!("{name} {code:?}")));
             if settle {
-                settle_all(&mut world);
+                settle_all(&mut ctrler);
             }
-            let groups = &world.machine.directory().groups;
+            let groups = &ctrler.state_machine.registry().groups;
             seen.extend(groups.iter().map(|group| format!("{:?}", group.state())));
-            let lives = groups.windows(2).any(|pair| pair[0].gid == pair[1].gid);
-            seen.extend(lives.then(|| "rejoined".to_owned()));
+            let has_rejoined = groups.windows(2).any(|pair| pair[0].gid == pair[1].gid);
+            seen.extend(has_rejoined.then(|| "rejoined".to_owned()));
         }
     }
-    for corner in [
+    for case in [
         "none Invalid",
         "Register Ok",
         "Register Invalid",
@@ -339,17 +358,17 @@ fn sequences_reach_every_corner() {
         "TornDown",
         "rejoined",
     ] {
-        assert!(seen.contains(corner), "never reached: {corner}; reached: {seen:?}");
+        assert!(seen.contains(case), "never reached: {case}; reached: {seen:?}");
     }
 }
 
 /// The saboteur: a row that vanishes behind the machine's back does not go unnoticed.
 #[test]
 #[should_panic(expected = "rows and mirror differ")]
-fn a_lost_row_is_caught() {
-    let mut world = World::cluster(Options::default(), 4, 2);
+fn invariant_check_detects_lost_row() {
+    let mut ctrler = TestCtrler::bootstrapped(Options::default(), 4, 2);
     let mut batch = WriteBatch::default();
     batch.delete(RowKey::Node(2).encode());
-    world.engine.write(batch).expect("memory");
-    world.apply(flotilla_shardctrler_testkit::register(1, 101));
+    ctrler.engine.write(batch).expect("memory");
+    ctrler.apply(flotilla_shardctrler_testkit::register(1, 101));
 }

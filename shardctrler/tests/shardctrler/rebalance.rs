@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use flotilla_shardctrler::api::command::{Join, Kind, Leave, NewGroup};
 use flotilla_shardctrler::{Code, Options, rebalance};
-use flotilla_shardctrler_testkit::{World, assert_balanced, counts};
+use flotilla_shardctrler_testkit::{TestCtrler, assert_balanced, shard_counts};
 use proptest::prelude::*;
 
 /// The least number of shards that must change owner, from the definition of balance alone: of all ways to choose
 /// who gets the larger quotas, the best one. (Small numbers of groups only.)
-fn least_moves(shards: &[u64], live: &BTreeSet<u64>) -> usize {
-    let counts: Vec<usize> = counts(shards, live).into_values().collect();
+fn min_moves_brute_force(shards: &[u64], live: &BTreeSet<u64>) -> usize {
+    let counts: Vec<usize> = shard_counts(shards, live).into_values().collect();
     let (floor, larger) = (shards.len() / live.len(), shards.len() % live.len());
     let choices = (0u32..1 << counts.len()).filter(|choice| choice.count_ones() as usize == larger);
     let kept = |choice: u32| -> usize {
@@ -21,8 +21,8 @@ fn least_moves(shards: &[u64], live: &BTreeSet<u64>) -> usize {
 }
 
 /// The formula that the crate states.
-fn stated_least(shards: &[u64], live: &BTreeSet<u64>) -> usize {
-    let counts = counts(shards, live);
+fn min_moves_formula(shards: &[u64], live: &BTreeSet<u64>) -> usize {
+    let counts = shard_counts(shards, live);
     let (floor, larger) = (shards.len() / live.len(), shards.len() % live.len());
     let orphans = shards.len() - counts.values().sum::<usize>();
     let excess: usize = counts.values().map(|count| count.saturating_sub(floor)).sum();
@@ -41,16 +41,16 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn any_assignment_becomes_balanced_with_the_least_moves(
+    fn rebalance_is_balanced_and_minimal(
         shards in prop::collection::vec(0u64..20, 1..60), live in groups(),
     ) {
         let next = rebalance(&shards, &live);
         assert_balanced(&next, &live);
         let moves = moved(&shards, &next).count();
-        prop_assert_eq!(moves, least_moves(&shards, &live));
-        prop_assert_eq!(moves, stated_least(&shards, &live));
+        prop_assert_eq!(moves, min_moves_brute_force(&shards, &live));
+        prop_assert_eq!(moves, min_moves_formula(&shards, &live));
         prop_assert_eq!(rebalance(&next, &live), next.clone(), "balanced shards stay where they are");
-        let (before, after) = (counts(&shards, &live), counts(&next, &live));
+        let (before, after) = (shard_counts(&shards, &live), shard_counts(&next, &live));
         for (from, to) in moved(&shards, &next) {
             prop_assert!(after[&to] > before[&to], "g{} gained, so it gave nothing", to);
             prop_assert!(!live.contains(&from) || after[&from] < before[&from]);
@@ -58,7 +58,7 @@ proptest! {
     }
 
     #[test]
-    fn balanced_groups_only_give_on_a_join_and_only_take_on_a_leave(
+    fn join_and_leave_move_no_shards_between_remaining_groups(
         count in 1usize..80, old in groups(), new in groups(),
     ) {
         let shards = rebalance(&vec![0; count], &old);
@@ -66,25 +66,25 @@ proptest! {
         for (from, to) in moved(&shards, &joined) {
             prop_assert!(old.contains(&from) && !old.contains(&to), "g{} to g{} on a join", from, to);
         }
-        let stay: BTreeSet<u64> = &old - &new;
-        if !stay.is_empty() {
-            for (from, to) in moved(&shards, &rebalance(&shards, &stay)) {
-                prop_assert!(!stay.contains(&from) && stay.contains(&to), "g{} to g{} on a leave", from, to);
+        let remaining: BTreeSet<u64> = &old - &new;
+        if !remaining.is_empty() {
+            for (from, to) in moved(&shards, &rebalance(&shards, &remaining)) {
+                prop_assert!(!remaining.contains(&from) && remaining.contains(&to), "g{} to g{} on a leave", from, to);
             }
         }
     }
 
     #[test]
-    fn the_order_in_a_request_changes_nothing(
+    fn group_order_in_request_does_not_matter(
         order in Just((1u64..=6).collect::<Vec<_>>()).prop_shuffle(), shards in 1u32..40,
     ) {
         let run = |order: &[u64]| {
-            let mut world = World::cluster(Options::default(), shards, 3);
+            let mut ctrler = TestCtrler::bootstrapped(Options::default(), shards, 3);
             let groups = order.iter().map(|gid| NewGroup { gid: *gid, nodes: vec![3, 1] }).collect();
-            assert_eq!(world.apply(Kind::Join(Join { groups })).code(), Code::Ok);
+            assert_eq!(ctrler.apply(Kind::Join(Join { groups })).code(), Code::Ok);
             let gids = order.iter().copied().filter(|gid| gid % 2 == 0).collect();
-            assert_eq!(world.apply(Kind::Leave(Leave { gids })).code(), Code::Ok);
-            world.digest()
+            assert_eq!(ctrler.apply(Kind::Leave(Leave { gids })).code(), Code::Ok);
+            ctrler.digest()
         };
         prop_assert_eq!(run(&order), run(&[1, 2, 3, 4, 5, 6]));
     }
@@ -92,24 +92,24 @@ proptest! {
 
 /// The saboteur: dealing the shards out anew is balanced, and the count of moves tells that it is not minimal.
 #[test]
-fn dealing_out_anew_is_caught() {
+fn minimality_check_detects_round_robin_reassignment() {
     let shards = [1, 1, 1, 2, 2, 2, 3, 3, 3];
     let live = BTreeSet::from([1, 2, 3]);
-    let dealt: Vec<u64> = (0..shards.len() as u64).map(|shard| shard % 3 + 1).collect();
-    assert_balanced(&dealt, &live);
-    assert!(moved(&shards, &dealt).count() > least_moves(&shards, &live));
-    assert_eq!(least_moves(&shards, &live), 0);
+    let round_robin: Vec<u64> = (0..shards.len() as u64).map(|shard| shard % 3 + 1).collect();
+    assert_balanced(&round_robin, &live);
+    assert!(moved(&shards, &round_robin).count() > min_moves_brute_force(&shards, &live));
+    assert_eq!(min_moves_brute_force(&shards, &live), 0);
 }
 
 #[test]
-fn nobody_alive_changes_nothing() {
+fn rebalance_without_live_groups_changes_nothing() {
     assert_eq!(rebalance(&[1, 2, 0], &BTreeSet::new()), [1, 2, 0]);
 }
 
 /// A8. Far above what it takes (milliseconds), far below what is allowed, so that a busy machine does not fail it.
 #[test]
 #[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "a test may look at the clock")]
-fn ten_thousand_shards_and_two_hundred_groups_take_no_time() {
+fn rebalance_is_fast_for_10000_shards_and_200_groups() {
     let mut shards = vec![0; 10_000];
     let mut live = BTreeSet::new();
     let mut slowest = std::time::Duration::ZERO;

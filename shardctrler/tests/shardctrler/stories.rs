@@ -12,48 +12,48 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use flotilla_shardctrler::api::command::{
-    Bootstrap, CancelMove, ChangeReplicas, Command, Configure, Drain, Join, Kind, Leave, Lock, Move,
-    MoveMany, NewGroup, Placed, Register, Report, Unlock,
+    Bootstrap, CancelMove, ChangeReplicas, Command, Configure, Drain, FinishReplicaChange, Join, Kind, Leave,
+    Lock, Move, MoveMany, NewGroup, Register, Report, Unlock,
 };
-use flotilla_shardctrler::api::{Cause, Change, GroupRecord, Replica};
-use flotilla_shardctrler::{Answer, Code, ConfigAnswer, Options, Query, Response, RowKey};
-use flotilla_shardctrler_testkit::{CLUSTER, World};
+use flotilla_shardctrler::api::{ChangeCause, GroupRecord, Replica, ReplicaChange};
+use flotilla_shardctrler::{Code, ConfigLookup, Options, Query, QueryResult, Response, RowKey};
+use flotilla_shardctrler_testkit::{CLUSTER, TestCtrler};
 use flotilla_types::ShardConfig;
 use goldenscript::ArgumentConsumer;
 
-test_each_file::test_each_path! { in "./shardctrler/tests/stories" as stories => super::story }
+test_each_file::test_each_path! { in "./shardctrler/tests/stories" as stories => super::run_story }
 
-fn story(path: &Path) {
-    let mut teller = Teller { world: World::new(Options::default()), now_ms: 0 };
-    goldenscript::run(&mut teller, path).expect("the story's file is readable and well formed");
+fn run_story(path: &Path) {
+    let mut runner = StoryRunner { ctrler: TestCtrler::new(Options::default()), now_ms: 0 };
+    goldenscript::run(&mut runner, path).expect("the story's file is readable and well formed");
 }
 
-struct Teller {
-    world: World,
+struct StoryRunner {
+    ctrler: TestCtrler,
     now_ms: u64,
 }
 
-type Text = Result<String, Box<dyn Error>>;
+type StoryOutput = Result<String, Box<dyn Error>>;
 
-impl goldenscript::Runner for Teller {
+impl goldenscript::Runner for StoryRunner {
     type Command = goldenscript::Command;
 
-    fn run(&mut self, command: &goldenscript::Command, context: &goldenscript::Context) -> Text {
+    fn run(&mut self, command: &goldenscript::Command, context: &goldenscript::Context) -> StoryOutput {
         let mut args = command.consume_args();
         let text = match command.name.as_str() {
             "options" => self.options(&mut args)?,
             "clock" => self.clock(&mut args)?,
             "reopen" => self.reopen(),
-            "config" => show_answer(&self.world.config(optional(&mut args)?)),
-            "directory" => self.directory(),
+            "config" => show_config_answer(&self.ctrler.config(optional_arg(&mut args)?)),
+            "directory" => self.registry(),
             "nodes" => self.nodes(),
             "status" => self.status(),
             "rows" => self.rows(),
             "digest" => self.digest(),
             "migrations" => self.migrations(),
-            "files" => self.files(required(&mut args)?),
+            "files" => self.files(required_arg(&mut args)?),
             name => {
-                let kind = kind(name, &mut args)?;
+                let kind = parse_command(name, &mut args)?;
                 self.propose(context.prefix.as_deref(), kind)?
             }
         };
@@ -62,25 +62,26 @@ impl goldenscript::Runner for Teller {
     }
 }
 
-impl Teller {
-    fn propose(&mut self, prefix: Option<&str>, mut kind: Kind) -> Text {
+impl StoryRunner {
+    fn propose(&mut self, prefix: Option<&str>, mut kind: Kind) -> StoryOutput {
         if let Kind::Report(report) = &mut kind
             && report.member == 0
         {
-            let group = self.world.machine.directory().group(report.gid);
+            let group = self.ctrler.state_machine.registry().group(report.gid);
             report.member = group.map_or(0, |group| group.replicas[0].member);
         }
         let request_id = prefix.map(|id| id.trim_start_matches('r').parse()).transpose()?.unwrap_or(0);
-        let old = self.world.machine.latest().clone();
+        let old = self.ctrler.state_machine.latest_config().clone();
         if let Kind::Migration(_) = kind {
-            let response = self.world.command(Command { request_id, now_ms: self.now_ms, kind: Some(kind) });
+            let response =
+                self.ctrler.apply_command(Command { request_id, now_ms: self.now_ms, kind: Some(kind) });
             return Ok(show_migration(&response));
         }
         let locking = matches!(kind, Kind::Lock(_) | Kind::Unlock(_));
         let command = Command { request_id, now_ms: self.now_ms, kind: Some(kind) };
-        let response = self.world.command(command);
+        let response = self.ctrler.apply_command(command);
         let mut text = show_response(&response, locking);
-        let new = self.world.machine.latest();
+        let new = self.ctrler.state_machine.latest_config();
         if new.num != old.num {
             let moved = old.shards.iter().zip(&new.shards).filter(|(old, new)| old != new).count();
             write!(text, "\n  {}; {moved} moved", show_config(new))?;
@@ -88,40 +89,40 @@ impl Teller {
         Ok(text)
     }
 
-    fn options(&mut self, args: &mut ArgumentConsumer<'_>) -> Text {
+    fn options(&mut self, args: &mut ArgumentConsumer<'_>) -> StoryOutput {
         let mut options = Options::default();
         while let Some((key, value)) = args.next_key() {
             match key {
-                "configs_kept_min" => options.configs_kept_min = value.parse()?,
-                "configs_kept_max" => options.configs_kept_max = value.parse()?,
-                "requests_kept" => options.requests_kept = value.parse()?,
-                "torn_down_kept" => options.torn_down_kept = value.parse()?,
+                "configs_kept_min" => options.retained_configs_min = value.parse()?,
+                "configs_kept_max" => options.retained_configs_max = value.parse()?,
+                "requests_kept" => options.cached_responses_max = value.parse()?,
+                "torn_down_kept" => options.retained_torn_down_groups = value.parse()?,
                 "locks_max" => options.locks_max = value.parse()?,
                 _ => return Err(format!("unknown option {key}").into()),
             }
         }
-        self.world = World::new(options);
+        self.ctrler = TestCtrler::new(options);
         Ok(String::new())
     }
 
-    fn clock(&mut self, args: &mut ArgumentConsumer<'_>) -> Text {
-        self.now_ms = required(args)?;
+    fn clock(&mut self, args: &mut ArgumentConsumer<'_>) -> StoryOutput {
+        self.now_ms = required_arg(args)?;
         Ok(String::new())
     }
 
     fn reopen(&mut self) -> String {
-        self.world.reopen();
+        self.ctrler.reopen();
         "opened from its rows".to_owned()
     }
 
-    fn directory(&self) -> String {
-        let directory = self.world.machine.directory();
-        let header = format!("revision {}, {} shards", directory.revision, directory.shards);
-        std::iter::once(header).chain(directory.groups.iter().map(show_group)).collect::<Vec<_>>().join("\n")
+    fn registry(&self) -> String {
+        let registry = self.ctrler.state_machine.registry();
+        let header = format!("revision {}, {} shards", registry.revision, registry.shards);
+        std::iter::once(header).chain(registry.groups.iter().map(show_group)).collect::<Vec<_>>().join("\n")
     }
 
     fn nodes(&self) -> String {
-        let nodes = self.world.machine.directory().nodes.iter();
+        let nodes = self.ctrler.state_machine.registry().nodes.iter();
         nodes
             .map(|n| {
                 let drained = if n.drained { " drained" } else { "" };
@@ -132,20 +133,20 @@ impl Teller {
     }
 
     fn status(&self) -> String {
-        match self.world.query(Query::Status) {
-            Answer::Status(status) => format!("{status:?}"),
+        match self.ctrler.query(Query::Status) {
+            QueryResult::Status(status) => format!("{status:?}"),
             other => format!("{other:?}"),
         }
     }
 
     fn migrations(&self) -> String {
-        let all = self.world.machine.migrations().values();
-        all.map(migrations::show).collect::<Vec<_>>().join("\n")
+        let all = self.ctrler.state_machine.migrations().values();
+        all.map(migrations::show_job).collect::<Vec<_>>().join("\n")
     }
 
     fn files(&self, id: u64) -> String {
-        match self.world.query(Query::MigrationFiles(id, 0, u32::MAX)) {
-            Answer::MigrationFiles(files) => {
+        match self.ctrler.query(Query::MigrationFiles(id, 0, u32::MAX)) {
+            QueryResult::MigrationFiles(files) => {
                 files.iter().map(migrations::show_file).collect::<Vec<_>>().join("\n")
             }
             other => format!("{other:?}"),
@@ -153,7 +154,7 @@ impl Teller {
     }
 
     fn rows(&self) -> String {
-        let view = self.world.engine.view();
+        let view = self.ctrler.engine.view();
         let keys = flotilla_types::Reader::scan(&view, b"", b"").map(|row| {
             let (key, _) = row.expect("memory");
             format!("{:?}", RowKey::decode(&key).expect("its own key"))
@@ -162,48 +163,49 @@ impl Teller {
     }
 
     fn digest(&self) -> String {
-        format!("{:016x}", self.world.digest())
+        format!("{:016x}", self.ctrler.digest())
     }
 }
 
-fn kind(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Box<dyn Error>> {
+fn parse_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Box<dyn Error>> {
     Ok(match name {
         "bootstrap" => Kind::Bootstrap(bootstrap(args)?),
         "register" => Kind::Register(register(args)?),
         "join" => Kind::Join(join(args)?),
         "leave" => Kind::Leave(Leave { gids: numbers(args)? }),
         "replicas" => Kind::ChangeReplicas(ChangeReplicas {
-            gid: required(args)?,
-            add: key(args, "add", 0)?,
-            remove: key(args, "remove", 0)?,
-            cause: if key(args, "lost", false)? { Cause::Lost } else { Cause::default() }.into(),
+            gid: required_arg(args)?,
+            add: keyword_arg(args, "add", 0)?,
+            remove: keyword_arg(args, "remove", 0)?,
+            cause: if keyword_arg(args, "lost", false)? { ChangeCause::Lost } else { ChangeCause::default() }
+                .into(),
             ..ChangeReplicas::default()
         }),
-        "placed" => Kind::Placed(Placed {
-            gid: required(args)?,
-            incarnation: required(args)?,
-            revision: required(args)?,
+        "placed" => Kind::FinishReplicaChange(FinishReplicaChange {
+            gid: required_arg(args)?,
+            incarnation: required_arg(args)?,
+            revision: required_arg(args)?,
             members: numbers(args)?,
         }),
-        "drain" => Kind::Drain(Drain { node: required(args)?, undo: false }),
-        "undrain" => Kind::Drain(Drain { node: required(args)?, undo: true }),
-        "move" => Kind::Move(Move { shard: required(args)?, gid: required(args)? }),
-        "cancel-move" => Kind::CancelMove(CancelMove { shard: required(args)? }),
-        "move-many" => Kind::MoveMany(MoveMany { base: required(args)?, moves: moves(args)? }),
-        "configure" => Kind::Configure(Configure { name: required(args)?, value: required(args)? }),
+        "drain" => Kind::Drain(Drain { node: required_arg(args)?, undo: false }),
+        "undrain" => Kind::Drain(Drain { node: required_arg(args)?, undo: true }),
+        "move" => Kind::Move(Move { shard: required_arg(args)?, gid: required_arg(args)? }),
+        "cancel-move" => Kind::CancelMove(CancelMove { shard: required_arg(args)? }),
+        "move-many" => Kind::MoveMany(MoveMany { base: required_arg(args)?, moves: moves(args)? }),
+        "configure" => Kind::Configure(Configure { name: required_arg(args)?, value: required_arg(args)? }),
         "report" => Kind::Report(Report {
-            gid: required(args)?,
-            incarnation: required(args)?,
-            settled: required(args)?,
-            initialised: key(args, "initialised", true)?,
-            member: key(args, "member", 0)?,
+            gid: required_arg(args)?,
+            incarnation: required_arg(args)?,
+            settled: required_arg(args)?,
+            initialised: keyword_arg(args, "initialised", true)?,
+            member: keyword_arg(args, "member", 0)?,
         }),
         "lock" => {
-            let (name, holder, ttl_ms) = (required(args)?, required(args)?, required(args)?);
-            Kind::Lock(Lock { name, holder, ttl_ms, again: key(args, "again", false)? })
+            let (name, holder, ttl_ms) = (required_arg(args)?, required_arg(args)?, required_arg(args)?);
+            Kind::Lock(Lock { name, holder, ttl_ms, maybe_duplicate: keyword_arg(args, "again", false)? })
         }
-        "unlock" => Kind::Unlock(Unlock { name: required(args)?, token: required(args)? }),
-        _ => match migrations::command(name, args)? {
+        "unlock" => Kind::Unlock(Unlock { name: required_arg(args)?, token: required_arg(args)? }),
+        _ => match migrations::parse_command(name, args)? {
             Some(command) => Kind::Migration(command),
             None => return Err(format!("unknown command {name}").into()),
         },
@@ -211,24 +213,24 @@ fn kind(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Kind, Box<dyn Err
 }
 
 fn bootstrap(args: &mut ArgumentConsumer<'_>) -> Result<Bootstrap, Box<dyn Error>> {
-    let nodes: u64 = key(args, "controllers", 3)?;
-    let unknown: bool = key(args, "disks_unknown", false)?;
+    let nodes: u64 = keyword_arg(args, "controllers", 3)?;
+    let unknown: bool = keyword_arg(args, "disks_unknown", false)?;
     let replica = |node| Replica { node, member: node, disk: if unknown { 0 } else { 100 + node } };
     Ok(Bootstrap {
-        cluster: key(args, "cluster", CLUSTER.to_owned())?,
-        shards: key(args, "shards", 8)?,
+        cluster: keyword_arg(args, "cluster", CLUSTER.to_owned())?,
+        shards: keyword_arg(args, "shards", 8)?,
         controllers: (1..=nodes).map(replica).collect(),
     })
 }
 
 fn register(args: &mut ArgumentConsumer<'_>) -> Result<Register, Box<dyn Error>> {
-    let node = required(args)?;
+    let node = required_arg(args)?;
     Ok(Register {
-        cluster: key(args, "cluster", CLUSTER.to_owned())?,
+        cluster: keyword_arg(args, "cluster", CLUSTER.to_owned())?,
         node,
-        disk: key(args, "disk", node.saturating_add(100))?,
-        address: key(args, "address", format!("10.0.0.{node}:7100"))?,
-        zone: key(args, "zone", String::new())?,
+        disk: keyword_arg(args, "disk", node.saturating_add(100))?,
+        address: keyword_arg(args, "address", format!("10.0.0.{node}:7100"))?,
+        zone: keyword_arg(args, "zone", String::new())?,
     })
 }
 
@@ -250,19 +252,19 @@ fn moves(args: &mut ArgumentConsumer<'_>) -> Result<Vec<Move>, Box<dyn Error>> {
     Ok(moves)
 }
 
-fn required<T: std::str::FromStr<Err: Error + 'static>>(
+fn required_arg<T: std::str::FromStr<Err: Error + 'static>>(
     args: &mut ArgumentConsumer<'_>,
 ) -> Result<T, Box<dyn Error>> {
     Ok(args.next_pos().ok_or("an argument is missing")?.parse()?)
 }
 
-fn optional<T: std::str::FromStr<Err: Error + 'static>>(
+fn optional_arg<T: std::str::FromStr<Err: Error + 'static>>(
     args: &mut ArgumentConsumer<'_>,
 ) -> Result<Option<T>, Box<dyn Error>> {
     Ok(args.next_pos().map(str::parse).transpose()?)
 }
 
-fn key<T: std::str::FromStr<Err: Error + 'static>>(
+fn keyword_arg<T: std::str::FromStr<Err: Error + 'static>>(
     args: &mut ArgumentConsumer<'_>,
     name: &str,
     default: T,
@@ -307,9 +309,9 @@ fn show_migration(response: &Response) -> String {
     text
 }
 
-fn show_answer(answer: &ConfigAnswer) -> String {
+fn show_config_answer(answer: &ConfigLookup) -> String {
     match answer {
-        ConfigAnswer::Found(config) => show_config(config),
+        ConfigLookup::Found(config) => show_config(config),
         other => format!("{other:?}"),
     }
 }
@@ -332,7 +334,7 @@ fn show_config(config: &ShardConfig) -> String {
 
 fn show_group(group: &GroupRecord) -> String {
     let replicas = group.replicas.iter().map(|r| format!("n{}/m{}/disk{}", r.node, r.member, r.disk));
-    let left = if group.left > 0 { format!(" left {}", group.left) } else { String::new() };
+    let left = if group.leave_config > 0 { format!(" left {}", group.leave_config) } else { String::new() };
     format!(
         "g{} life {} {:?}{} settled {}{left}: {}",
         group.gid,
@@ -344,8 +346,9 @@ fn show_group(group: &GroupRecord) -> String {
     ) + &group.change.as_ref().map_or_else(String::new, show_change)
 }
 
-fn show_change(change: &Change) -> String {
-    let goes: Vec<String> = change.goes.iter().map(|r| format!("n{}/m{}", r.node, r.member)).collect();
-    let Change { revision, joins, .. } = change;
-    format!("; {:?} since {revision}: n{joins} joins, goes {}", change.cause(), goes.join(" "))
+fn show_change(change: &ReplicaChange) -> String {
+    let removals: Vec<String> =
+        change.removing.iter().map(|r| format!("n{}/m{}", r.node, r.member)).collect();
+    let ReplicaChange { revision, adding_node, .. } = change;
+    format!("; {:?} since {revision}: n{adding_node} joins, goes {}", change.cause(), removals.join(" "))
 }

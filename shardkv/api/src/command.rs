@@ -2,7 +2,7 @@
 
 use flotilla_types::ShardConfig;
 
-use super::freeze::{Freeze, LapseFreeze, RenewFreeze, Thaw};
+use super::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
 use super::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
 use super::{Chunk, Op, Reply, TransferCursor, WriteId};
 
@@ -22,7 +22,7 @@ pub enum Kind {
     Write(Write),
     /// The next configuration.
     #[prost(message, tag = "2")]
-    Adopt(ShardConfig),
+    Reconfigure(ShardConfig),
     /// A piece of a shard that moves here.
     #[prost(message, tag = "3")]
     InsertShards(Chunk),
@@ -31,10 +31,10 @@ pub enum Kind {
     Seal(Seal),
     /// The new owner has everything: the old rows die.
     #[prost(message, tag = "5")]
-    DeleteShards(AtConfig),
+    DeleteShards(MoveId),
     /// Records that the source group has deleted the shard.
     #[prost(message, tag = "6")]
-    Acknowledge(AtConfig),
+    AckSourceGc(MoveId),
     /// Moves a shard's replicated time on, so that a read can see a key expire.
     #[prost(message, tag = "7")]
     Tick(Tick),
@@ -43,7 +43,7 @@ pub enum Kind {
     Expire(Tick),
     /// The controller has been told that this group settled a configuration.
     #[prost(message, tag = "9")]
-    Reported(Reported),
+    SettledReported(SettledReported),
     /// The group becomes read-only.
     #[prost(message, tag = "10")]
     Freeze(Freeze),
@@ -55,7 +55,7 @@ pub enum Kind {
     RenewFreeze(RenewFreeze),
     /// A freeze ends because nobody has renewed it.
     #[prost(message, tag = "13")]
-    LapseFreeze(LapseFreeze),
+    ExpireFreeze(ExpireFreeze),
     /// The group takes a dump.
     #[prost(message, tag = "14")]
     OpenRestore(OpenRestore),
@@ -70,7 +70,7 @@ pub enum Kind {
     AbandonRestore(AbandonRestore),
     /// The old owner took a moving shard back: what was copied dies.
     #[prost(message, tag = "20")]
-    AbandonMove(AtConfig),
+    AbandonMove(MoveId),
 }
 
 /// A client's write.
@@ -92,7 +92,7 @@ pub struct Write {
 
 /// A shard at a configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
-pub struct AtConfig {
+pub struct MoveId {
     /// The shard.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
@@ -131,7 +131,7 @@ pub struct Tick {
 
 /// What the controller knows of this group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
-pub struct Reported {
+pub struct SettledReported {
     /// Everything up to this configuration is settled here.
     #[prost(uint64, tag = "1")]
     pub settled: u64,

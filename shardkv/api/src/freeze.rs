@@ -42,13 +42,13 @@ pub struct RenewFreeze {
 
 /// The lease ran out on the leader's clock. Acts only if nobody has renewed it since.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
-pub struct LapseFreeze {
+pub struct ExpireFreeze {
     /// The freeze.
     #[prost(uint64, tag = "1")]
     pub freeze: u64,
     /// How often it had been renewed when the leader began to wait.
     #[prost(uint64, tag = "2")]
-    pub beat: u64,
+    pub renewals: u64,
 }
 
 /// A freeze in force, as the group itself says. Two proofs of one freeze with equal `thaws` and `writes` mean that nothing was
@@ -72,7 +72,7 @@ pub struct FreezeProof {
     pub writes: u64,
     /// How often it has been renewed.
     #[prost(uint64, tag = "6")]
-    pub beat: u64,
+    pub renewals: u64,
     /// The leader's clock when it began.
     #[prost(uint64, tag = "7")]
     pub at_ms: u64,
@@ -83,7 +83,7 @@ pub struct FreezeProof {
 
 impl FreezeProof {
     /// Whether nothing was written between the two.
-    pub fn continues(&self, earlier: &Self) -> bool {
+    pub fn is_continuation_of(&self, earlier: &Self) -> bool {
         (self.freeze, self.migration, self.config) == (earlier.freeze, earlier.migration, earlier.config)
             && (self.thaws, self.writes) == (earlier.thaws, earlier.writes)
     }

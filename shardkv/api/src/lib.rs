@@ -14,12 +14,13 @@ mod transfer;
 pub use command::{Command, Response};
 pub use freeze::FreezeProof;
 pub use op::{Append, Batch, CompareAndSet, Delete, Get, Op, Put};
-pub use query::{Answer, Query, ScanPage, ScanRow};
+pub use query::{Query, QueryResult, ScanPage, ScanRow};
 pub use reply::{Code, Hint, Reply};
 pub use status::{GroupStatus, MoveStatus, ShardPhase, ShardStatus};
 pub use transfer::ROUNDS_SEALED;
 pub use transfer::{
-    BulkRows, Chunk, Expiring, Last, Row, RowKind, TransferAnswer, TransferCursor, TransferPhase,
+    Chunk, ExpiringKey, FinalShardState, Row, RowKind, SideloadedRows, TransferCursor, TransferPhase,
+    TransferReply,
 };
 
 /// Who writes, and the how-manieth write it is: the same on every retry of one write.

@@ -5,7 +5,7 @@ use flotilla_types::{ConfigNum, ShardId};
 
 use super::command::Write;
 use super::restore::RestoreState;
-use super::{FreezeProof, GroupStatus, Reply, TransferAnswer, TransferCursor};
+use super::{FreezeProof, GroupStatus, Reply, TransferCursor, TransferReply};
 
 /// A read.
 #[derive(Clone, PartialEq, Debug)]
@@ -16,7 +16,7 @@ pub enum Query {
         shard: ShardId,
         /// The key.
         key: Bytes,
-        /// The leader's clock: if a key expires between the shard's time and this, the answer is [`Answer::TickFirst`].
+        /// The leader's clock: if a key expires between the shard's time and this, the answer is [`QueryResult::NeedsTick`].
         now_ms: u64,
     },
     /// A page of keys of one shard, in order.
@@ -48,7 +48,7 @@ pub enum Query {
         bytes_max: usize,
     },
     /// What a write would be refused with, as this replica knows it, before it goes to the log.
-    RefusalAhead(Write),
+    PrecheckWrite(Write),
     /// One freeze.
     Freeze(u64),
     /// How far a restore is.
@@ -68,16 +68,16 @@ pub enum Query {
 
 /// The answer to a [`Query`].
 #[derive(Clone, PartialEq, Debug)]
-pub enum Answer {
+pub enum QueryResult {
     /// `Get`, and any refusal of `Scan`.
     Reply(Reply),
     /// Commit a tick for this shard first, then ask again.
-    TickFirst(ShardId),
+    NeedsTick(ShardId),
     /// `Scan`.
     Page(ScanPage),
     /// `Transfer`.
-    Transfer(TransferAnswer),
-    /// `RefusalAhead`: none, or [`Answer::Reply`].
+    Transfer(TransferReply),
+    /// `PrecheckWrite`: none, or [`QueryResult::Reply`].
     NoRefusal,
     /// `Freeze`: none, it is not in force.
     Freeze(Option<FreezeProof>),

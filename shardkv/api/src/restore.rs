@@ -1,6 +1,6 @@
 //! How a dump comes back into a cluster that is empty.
 
-use super::{BulkRows, Row};
+use super::{Row, SideloadedRows};
 
 /// The group takes rows of a dump from now on, and serves nothing until that is published. Repeats are answered again.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
@@ -27,7 +27,7 @@ pub struct RestoreRows {
     pub file: u32,
     /// How many pieces of that file this shard has taken before: each is taken once.
     #[prost(uint64, tag = "4")]
-    pub piece: u64,
+    pub batch: u64,
     /// The file has no more for this shard.
     #[prost(bool, tag = "5")]
     pub last: bool,
@@ -46,7 +46,7 @@ pub struct RestoreRows {
     // Tag 10 was used by earlier development builds.
     /// In the log: the rows travel beside the command, and there are none above.
     #[prost(message, optional, tag = "11")]
-    pub bulk: Option<BulkRows>,
+    pub sideloaded: Option<SideloadedRows>,
 }
 
 /// Everything is there and verified: the group serves.
@@ -65,7 +65,7 @@ pub struct AbandonRestore {
     pub restore: u64,
     /// The shards' rows are under this configuration from now on: one that the controller made for nothing else.
     #[prost(uint64, tag = "2")]
-    pub fresh: u64,
+    pub fresh_config: u64,
 }
 
 /// How far a restore is, as the group says.
@@ -76,9 +76,9 @@ pub enum RestoreState {
     /// It is open; the shard has taken so many pieces of the file, and maybe the last.
     Open {
         /// How many.
-        pieces: u64,
+        batches: u64,
         /// Whether there are no more.
-        whole: bool,
+        complete: bool,
     },
     /// It is published.
     Published,

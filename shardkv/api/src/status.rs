@@ -83,7 +83,7 @@ pub struct GroupStatus {
     pub shards: Vec<ShardStatus>,
     /// Old owners that still have to delete: shards whose deletion is owed.
     #[prost(uint64, tag = "4")]
-    pub debts: u64,
+    pub pending_source_gcs: u64,
     /// The freezes in force: while there is any, the group is read-only.
     #[prost(message, repeated, tag = "5")]
     pub freezes: Vec<FreezeProof>,

@@ -26,7 +26,7 @@ pub struct TransferCursor {
     pub round_bytes: u64,
     /// `Delta`: how many the one before has sent.
     #[prost(uint64, tag = "7")]
-    pub bytes_before: u64,
+    pub previous_round_bytes: u64,
 }
 
 /// The parts of a copy, in order.
@@ -67,10 +67,10 @@ pub struct Row {
 
 /// Rows that travel beside their command ([`flotilla_types::state_machine::Bulk`]): what the shard must know of them.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct BulkRows {
+pub struct SideloadedRows {
     /// The incarnation of the shard that they are for: the configuration at which it was acquired.
     #[prost(uint64, tag = "1")]
-    pub acquired: u64,
+    pub acquired_config: u64,
     /// How many there are.
     #[prost(uint64, tag = "2")]
     pub keys: u64,
@@ -82,12 +82,12 @@ pub struct BulkRows {
     pub chunk_bytes: u64,
     /// Those that expire.
     #[prost(message, repeated, tag = "5")]
-    pub expiring: Vec<Expiring>,
+    pub expiring: Vec<ExpiringKey>,
 }
 
 /// A key that expires.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Expiring {
+pub struct ExpiringKey {
     /// The key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
@@ -98,7 +98,7 @@ pub struct Expiring {
 
 /// What closes a copy: carried by the last chunk only.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Last {
+pub struct FinalShardState {
     /// The shard's write counter.
     #[prost(uint64, tag = "1")]
     pub counter: u64,
@@ -130,13 +130,13 @@ pub struct Chunk {
     pub rows: Vec<Row>,
     /// Present on the last chunk of the move.
     #[prost(message, optional, tag = "6")]
-    pub last: Option<Last>,
+    pub last: Option<FinalShardState>,
     /// What the old owner believes is still to come after this chunk, in bytes; for progress and for deciding to seal.
     #[prost(uint64, tag = "7")]
     pub remaining_bytes: u64,
     /// In the log: the rows travel beside the command, and there are none above.
     #[prost(message, optional, tag = "8")]
-    pub bulk: Option<BulkRows>,
+    pub sideloaded: Option<SideloadedRows>,
 }
 
 impl Chunk {
@@ -152,7 +152,7 @@ pub const ROUNDS_SEALED: u32 = u32::MAX;
 /// What the old owner answers to `GetShardsData`.
 #[derive(Clone, PartialEq, Debug)]
 #[allow(clippy::large_enum_variant, reason = "there is one at a time, and mostly it is a piece")]
-pub enum TransferAnswer {
+pub enum TransferReply {
     /// The next piece.
     Chunk(Chunk),
     /// Not at that configuration yet, or still Serving: ask again.
@@ -160,5 +160,5 @@ pub enum TransferAnswer {
     /// Past it: the move is over here. If the asker still pulls, it was taken back before the seal.
     OutDated,
     /// (With `seal` asked) the seal must be committed first: propose it, then ask again.
-    SealFirst,
+    NeedsSeal,
 }

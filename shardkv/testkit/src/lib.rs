@@ -1,6 +1,6 @@
 //! Test support for `flotilla-shardkv`, shared by its integration tests and the fuzz targets.
 //!
-//! * [`world`] runs shard groups in memory, without Raft, and checks their invariants after every command.
+//! * [`cluster`] runs shard groups in memory, without Raft, and checks their invariants after every command.
 //! * [`steps`] defines the steps of a schedule: writes, retries, late messages, moves, freezes and restarts.
 //! * [`run`] executes a schedule and compares every reply with a reference model.
 //!
@@ -8,6 +8,6 @@
 
 #![allow(missing_docs, reason = "the fields and shorthands of test fixtures are self-explanatory")]
 
+pub mod cluster;
 pub mod run;
 pub mod steps;
-pub mod world;

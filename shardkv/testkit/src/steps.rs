@@ -4,7 +4,7 @@ use bytes::Bytes;
 use flotilla_shardkv::api::op::Kind as OpKind;
 use flotilla_types::{ShardId, shard_of_key};
 
-use crate::world;
+use crate::cluster;
 
 pub const SHARDS: u32 = 2;
 pub const GROUPS: u64 = 3;
@@ -21,19 +21,19 @@ pub enum Step {
     Retry {
         client: u64,
         gid: u64,
-        back: u64,
+        age: u64,
     },
     Read {
         gid: u64,
         key: usize,
     },
-    Pass {
+    AdvanceTime {
         ms: u64,
     },
     Config {
         owners: Vec<u64>,
     },
-    Adopt {
+    Reconfigure {
         gid: u64,
     },
     Pull {
@@ -50,7 +50,7 @@ pub enum Step {
     },
     Delete {
         gid: u64,
-        answered: bool,
+        acknowledged: bool,
     },
     LateDelete {
         index: usize,
@@ -70,22 +70,22 @@ pub enum Step {
     Lag {
         gid: u64,
     },
-    Sweep {
+    CollectGarbage {
         gid: u64,
     },
     Expire {
         gid: u64,
         shard: u32,
     },
-    /// A new freeze, or with `back` one of the latest ones again.
+    /// A new freeze, or with `age` one of the latest ones again.
     Freeze {
         gid: u64,
-        back: u64,
+        age: u64,
     },
     /// One of the latest freezes ends, where it was and where it was not.
     Thaw {
         gid: u64,
-        back: u64,
+        age: u64,
     },
     /// The next right step of some move, without any loss.
     Progress {
@@ -94,9 +94,9 @@ pub enum Step {
 }
 
 // A batch of those operations that are on the first one's shard.
-pub fn same_shard(ops: Vec<OpKind>) -> OpKind {
+pub fn same_shard_batch(ops: Vec<OpKind>) -> OpKind {
     let shard = shard_of(&ops[0]);
-    world::batch(ops.into_iter().filter(|op| shard_of(op) == shard).collect())
+    cluster::batch(ops.into_iter().filter(|op| shard_of(op) == shard).collect())
 }
 
 pub fn key_of(op: &OpKind) -> Bytes {

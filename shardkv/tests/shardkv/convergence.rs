@@ -10,11 +10,11 @@ use bytes::Bytes;
 use flotilla_shardkv::api::command::{Kind, Seal, Write};
 use flotilla_shardkv::api::op::Op;
 use flotilla_shardkv::api::{
-    Answer, Chunk, Code, Command, Query, TransferAnswer, TransferCursor, TransferPhase, WriteId,
+    Chunk, Code, Command, Query, QueryResult, TransferCursor, TransferPhase, TransferReply, WriteId,
 };
 use flotilla_shardkv::{Action, Options, ShardKv};
-use flotilla_shardkv_testkit::world::{self, Replica};
-use flotilla_types::engine::Rows;
+use flotilla_shardkv_testkit::cluster::{self, Replica};
+use flotilla_types::engine::KvPairs;
 use flotilla_types::{
     ConfigNum, Engine, EngineError, GroupId, Hints, Reader, ShardConfig, ShardId, StateMachine, Txn,
 };
@@ -24,14 +24,14 @@ const NOW_MS: u64 = 1_000_000;
 const CHUNK_BYTES: usize = 4096;
 
 /// How a copy went until the seal was asked for.
-struct Chase {
+struct CopyStats {
     /// Chunks of changes.
     chunks: u32,
     /// Rounds of them that were hardly smaller than the one before, and the first.
     rounds: u32,
     remaining_bytes: u64,
     /// How many rows each chunk had, and whether it could travel as a table.
-    all: Vec<(usize, bool)>,
+    chunk_shapes: Vec<(usize, bool)>,
 }
 
 // Applies commands together, as a busy group does.
@@ -53,17 +53,17 @@ fn apply(replica: &mut Replica, kinds: impl IntoIterator<Item = Kind>) {
 fn writes(numbers: std::ops::Range<u64>, keys: u64) -> impl Iterator<Item = Kind> {
     numbers.map(move |number| {
         let key = format!("key-{:05}", number * 7919 % keys);
-        let op = Some(Op { kind: Some(world::put(key.as_bytes(), &[b'v'; 100], 0)) });
+        let op = Some(Op { kind: Some(cluster::put(key.as_bytes(), &[b'v'; 100], 0)) });
         let id = Some(WriteId { client: 7, lane: 0, seq: number + 1, issued_at_ms: NOW_MS });
         Kind::Write(Write { shard: 0, id, op, now_ms: NOW_MS })
     })
 }
 
 /// A shard with so many keys has begun to move: its old owner and its new one.
-fn owners(keys: u64) -> (Replica, Replica) {
+fn start_move(keys: u64) -> (Replica, Replica) {
     let replica = |gid| Replica::new(Options::new(GroupId(gid), ConfigNum(1), 1));
     let (mut source, mut target) = (replica(1), replica(2));
-    let config = |num, gid| Kind::Adopt(ShardConfig { num, shards: vec![gid] });
+    let config = |num, gid| Kind::Reconfigure(ShardConfig { num, shards: vec![gid] });
     apply(&mut source, [config(1, 1)]);
     apply(&mut source, writes(0..keys, keys));
     apply(&mut source, [config(2, 2)]);
@@ -80,34 +80,36 @@ fn next_pull(target: &Replica) -> (TransferCursor, bool) {
     pull.expect("the shard is on its way")
 }
 
-fn ask(source: &Replica, cursor: TransferCursor, seal: bool, bytes_max: usize) -> TransferAnswer {
+fn query_transfer(source: &Replica, cursor: TransferCursor, seal: bool, bytes_max: usize) -> TransferReply {
     let query =
         Query::Transfer { shard: ShardId(0), config: ConfigNum(2), cursor: Some(cursor), seal, bytes_max };
-    let Answer::Transfer(answer) = source.query(query) else { panic!("another answer") };
+    let QueryResult::Transfer(answer) = source.query(query) else { panic!("another answer") };
     answer
 }
 
 fn read_chunk(source: &Replica, cursor: TransferCursor, bytes_max: usize) -> Chunk {
-    let TransferAnswer::Chunk(chunk) = ask(source, cursor, false, bytes_max) else { panic!("no chunk") };
+    let TransferReply::Chunk(chunk) = query_transfer(source, cursor, false, bytes_max) else {
+        panic!("no chunk")
+    };
     chunk
 }
 
 /// Copies a shard until the target asks for the seal, with `writes_per_chunk` writes after each chunk.
-fn chase(keys: u64, writes_per_chunk: u64, bytes_max: usize) -> Chase {
-    let (mut source, mut target) = owners(keys);
+fn copy_under_writes(keys: u64, writes_per_chunk: u64, bytes_max: usize) -> CopyStats {
+    let (mut source, mut target) = start_move(keys);
     let (mut written, mut chunks, mut remaining_bytes) = (keys, 0, 0);
-    let mut all = Vec::new();
+    let mut chunk_shapes = Vec::new();
     loop {
         let (cursor, seal) = next_pull(&target);
         if seal {
-            return Chase { chunks, rounds: cursor.rounds, remaining_bytes, all };
+            return CopyStats { chunks, rounds: cursor.rounds, remaining_bytes, chunk_shapes };
         }
         chunks += u32::from(cursor.phase() == TransferPhase::Delta);
         assert!(chunks < 1000, "it does not end");
         let chunk = read_chunk(&source, cursor, bytes_max);
         remaining_bytes = chunk.remaining_bytes;
         let (rows, insert) = (chunk.rows.len(), Command { kind: Some(Kind::InsertShards(chunk)) });
-        all.push((rows, target.kv.split_sideloaded(&insert, 1).is_some()));
+        chunk_shapes.push((rows, target.kv.split_sideloaded(&insert, 1).is_some()));
         apply(&mut target, insert.kind);
         apply(&mut source, writes(written..written + writes_per_chunk, keys));
         written += writes_per_chunk;
@@ -115,53 +117,55 @@ fn chase(keys: u64, writes_per_chunk: u64, bytes_max: usize) -> Chase {
 }
 
 #[test]
-fn a_copy_that_is_faster_than_the_writers_catches_up_with_them() {
-    let Chase { chunks, rounds, remaining_bytes, .. } = chase(4000, 15, CHUNK_BYTES);
+fn fast_copy_catches_up_without_throttling() {
+    let CopyStats { chunks, rounds, remaining_bytes, .. } = copy_under_writes(4000, 15, CHUNK_BYTES);
     assert!(chunks > 64, "only {chunks} chunks of changes: there was nothing to chase");
     assert_eq!(rounds, 1, "only the first: nobody is slowed");
     assert!(remaining_bytes <= 64 * 1024, "{remaining_bytes} bytes are left for the pause");
 }
 
 #[test]
-fn a_copy_that_is_slower_than_the_writers_ends_after_some_rounds() {
-    let Chase { chunks, rounds, remaining_bytes, .. } = chase(2000, 60, CHUNK_BYTES);
+fn slow_copy_seals_after_round_limit() {
+    let CopyStats { chunks, rounds, remaining_bytes, .. } = copy_under_writes(2000, 60, CHUNK_BYTES);
     assert_eq!(rounds, 7, "after {chunks} chunks");
     assert!(remaining_bytes > 64 * 1024, "{remaining_bytes} bytes: they were caught up with");
 }
 
 #[test]
-fn a_copy_whose_rounds_are_short_because_writers_overtake_it_ends_too() {
-    assert_eq!(chase(2000, 200, CHUNK_BYTES).rounds, 7);
+fn overtaken_copy_seals_after_round_limit() {
+    assert_eq!(copy_under_writes(2000, 200, CHUNK_BYTES).rounds, 7);
 }
 
 #[test]
-fn a_copy_that_stood_still_catches_up_again_before_the_seal() {
+fn stalled_copy_catches_up_before_seal() {
     const KEYS: u64 = 20_000;
-    let (mut source, mut target) = owners(10);
+    let (mut source, mut target) = start_move(10);
     let mut copy = |source: &Replica| {
         let (cursor, seal) = next_pull(&target);
-        let TransferAnswer::Chunk(chunk) = ask(source, cursor, seal, CHUNK_BYTES) else { panic!("no chunk") };
+        let TransferReply::Chunk(chunk) = query_transfer(source, cursor, seal, CHUNK_BYTES) else {
+            panic!("no chunk")
+        };
         apply(&mut target, [Kind::InsertShards(chunk)]);
         next_pull(&target)
     };
     let (cursor, seal) = copy(&source);
     assert!(seal, "nothing remains");
-    assert_eq!(ask(&source, cursor.clone(), seal, CHUNK_BYTES), TransferAnswer::SealFirst);
+    assert_eq!(query_transfer(&source, cursor.clone(), seal, CHUNK_BYTES), TransferReply::NeedsSeal);
     apply(&mut source, writes(10..KEYS, KEYS));
     assert!(!copy(&source).1, "it has heard that much remains");
-    let chased_enough = TransferCursor { rounds: 7, ..cursor };
-    assert_eq!(ask(&source, chased_enough, seal, CHUNK_BYTES), TransferAnswer::SealFirst);
+    let out_of_rounds = TransferCursor { rounds: 7, ..cursor };
+    assert_eq!(query_transfer(&source, out_of_rounds, seal, CHUNK_BYTES), TransferReply::NeedsSeal);
 }
 
 #[test]
-fn the_last_long_chunk_of_rows_is_a_table_too() {
+fn last_large_base_chunk_is_sideloaded() {
     // The second has the last row, and the one session.
-    assert_eq!(chase(2000, 0, 1 << 20).all, [(1999, true), (2, false)]);
+    assert_eq!(copy_under_writes(2000, 0, 1 << 20).chunk_shapes, [(1999, true), (2, false)]);
 }
 
 #[test]
-fn the_chunk_that_ends_the_data_rows_carries_few_changes() {
-    let (mut source, _) = owners(10);
+fn chunk_ending_base_phase_carries_few_changes() {
+    let (mut source, _) = start_move(10);
     apply(&mut source, writes(10..10_010, 10_000));
     let rows = read_chunk(&source, TransferCursor::default(), 4 << 20);
     let mixed = read_chunk(&source, rows.next.expect("the last row follows"), 4 << 20);
@@ -169,46 +173,46 @@ fn the_chunk_that_ends_the_data_rows_carries_few_changes() {
 }
 
 #[test]
-fn the_seal_follows_a_short_chunk() {
+fn seal_follows_a_small_chunk() {
     // What was written while the rows were copied fits into one long chunk.
-    let Chase { all, .. } = chase(16_000, 100, 256 << 10);
-    assert!(matches!(all[..], [.., (600.., false), (..=101, false)]), "{all:?}");
+    let CopyStats { chunk_shapes, .. } = copy_under_writes(16_000, 100, 256 << 10);
+    assert!(matches!(chunk_shapes[..], [.., (600.., false), (..=101, false)]), "{chunk_shapes:?}");
 }
 
 #[test]
-fn small_chunks_are_no_reason_to_slow_writers() {
+fn small_delta_chunks_do_not_throttle_writers() {
     for writes_per_chunk in (50..=450).step_by(25) {
-        let Chase { all, rounds, .. } = chase(20_000, writes_per_chunk, 256 << 10);
-        assert_eq!(rounds, 1, "{writes_per_chunk} writes with each of {all:?}");
+        let CopyStats { chunk_shapes, rounds, .. } = copy_under_writes(20_000, writes_per_chunk, 256 << 10);
+        assert_eq!(rounds, 1, "{writes_per_chunk} writes with each of {chunk_shapes:?}");
     }
 }
 
 #[test]
-fn a_copy_ends_whose_changes_are_all_replaced_between_two_chunks() {
+fn copy_ends_when_all_keys_change_between_chunks() {
     for (keys, writes_per_chunk) in [(2000, 2000), (1500, 3000), (1100, 1100), (3000, 3000)] {
-        let Chase { rounds, .. } = chase(keys, writes_per_chunk, 256 << 10);
+        let CopyStats { rounds, .. } = copy_under_writes(keys, writes_per_chunk, 256 << 10);
         assert_eq!(rounds, 7, "{keys} keys");
     }
 }
 
 /// Rows that are not to be read in order.
-struct Unsorted<'a>(&'a dyn Reader);
+struct NoScanReader<'a>(&'a dyn Reader);
 
-impl Reader for Unsorted<'_> {
+impl Reader for NoScanReader<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.0.get(key)
     }
 
-    fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> Rows<'a> {
+    fn scan<'a>(&'a self, _: &[u8], _: &[u8]) -> KvPairs<'a> {
         panic!("a scan, while writers wait")
     }
 }
 
 #[test]
-fn the_last_chunk_is_cut_from_single_rows_unless_it_is_long() {
+fn small_final_chunk_uses_point_reads() {
     // A write is two changes.
     for (count, is_point_read) in [(0, true), (1, true), (512, true), (513, false)] {
-        let (mut source, mut target) = owners(10);
+        let (mut source, mut target) = start_move(10);
         let rows = read_chunk(&source, next_pull(&target).0, CHUNK_BYTES);
         apply(&mut target, [Kind::InsertShards(rows)]);
         let cursor = Some(next_pull(&target).0);
@@ -221,8 +225,8 @@ fn the_last_chunk_is_cut_from_single_rows_unless_it_is_long() {
         let query = Query::Transfer { shard, config, cursor, seal: true, bytes_max: 1 << 20 };
         assert_eq!(source.kv.is_point_read(&query), is_point_read, "{count} writes");
         let view = source.engine.view();
-        let rows: &dyn Reader = if is_point_read { &Unsorted(&view) } else { &view };
-        let Ok(Answer::Transfer(TransferAnswer::Chunk(last))) = source.kv.query(rows, query) else {
+        let rows: &dyn Reader = if is_point_read { &NoScanReader(&view) } else { &view };
+        let Ok(QueryResult::Transfer(TransferReply::Chunk(last))) = source.kv.query(rows, query) else {
             panic!("no chunk")
         };
         // Each key once, and the lane.
@@ -232,62 +236,62 @@ fn the_last_chunk_is_cut_from_single_rows_unless_it_is_long() {
 }
 
 #[test]
-fn changes_from_before_the_round_are_not_cut_in_the_middle_of_other_work() {
-    let (mut source, mut target) = owners(10);
+fn unfinished_delta_round_is_not_a_point_read() {
+    let (mut source, mut target) = start_move(10);
     apply(&mut source, writes(10..510, 600));
-    let mut briefs = Vec::new();
-    while !briefs.contains(&true) {
+    let mut point_reads = Vec::new();
+    while !point_reads.contains(&true) {
         let (shard, config, bytes_max, cursor) =
             (ShardId(0), ConfigNum(2), CHUNK_BYTES, next_pull(&target).0);
         let query = Query::Transfer { shard, config, cursor: Some(cursor.clone()), seal: false, bytes_max };
-        briefs.push(source.kv.is_point_read(&query));
-        assert!(briefs.len() < 100, "none is brief");
+        point_reads.push(source.kv.is_point_read(&query));
+        assert!(point_reads.len() < 100, "none is brief");
         let chunk = read_chunk(&source, cursor, bytes_max);
-        assert_eq!(chunk.rows.is_empty(), briefs.contains(&true), "chunk {}", briefs.len());
+        assert_eq!(chunk.rows.is_empty(), point_reads.contains(&true), "chunk {}", point_reads.len());
         apply(&mut target, [Kind::InsertShards(chunk)]);
     }
 }
 
 /// Rows that remember which of them were asked for.
-struct Watched<'a>(&'a dyn Reader, RefCell<BTreeSet<Vec<u8>>>);
+struct RecordingReader<'a>(&'a dyn Reader, RefCell<BTreeSet<Vec<u8>>>);
 
-impl Reader for Watched<'_> {
+impl Reader for RecordingReader<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.1.borrow_mut().insert(key.to_vec());
         self.0.get(key)
     }
 
-    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Rows<'a> {
+    fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> KvPairs<'a> {
         self.0.scan(start, end)
     }
 }
 
 #[test]
 fn chunk_that_reads_many_keys_is_marked_as_blocking() {
-    let (mut source, mut target) = owners(2000);
-    let mut heavy = Vec::new();
+    let (mut source, mut target) = start_move(2000);
+    let mut blocking = Vec::new();
     while let (cursor, false) = next_pull(&target) {
         let chunk = read_chunk(&source, cursor, 3 * CHUNK_BYTES);
         let insert = Command { kind: Some(Kind::InsertShards(chunk)) };
         let view = target.engine.view();
-        let then = Watched(&view, RefCell::default());
-        target.kv.clone().apply(&mut Txn::new(&then), insert.clone()).expect("memory does not fail");
-        let (is_heavy, read) = (ShardKv::may_block(&insert), then.1.into_inner());
-        assert!(is_heavy || read.len() < 32, "{} rows are read", read.len());
-        heavy.push(is_heavy);
+        let reader = RecordingReader(&view, RefCell::default());
+        target.kv.clone().apply(&mut Txn::new(&reader), insert.clone()).expect("memory does not fail");
+        let (may_block, read) = (ShardKv::may_block(&insert), reader.1.into_inner());
+        assert!(may_block || read.len() < 32, "{} rows are read", read.len());
+        blocking.push(may_block);
         drop(view);
         apply(&mut target, insert.kind);
         // Half of the rows have come.
-        if heavy.len() == 11 {
+        if blocking.len() == 11 {
             apply(&mut source, writes(2000..4000, 2000));
         }
     }
-    assert!(matches!(heavy[..], [false, .., true, true]), "{heavy:?}");
+    assert!(matches!(blocking[..], [false, .., true, true]), "{blocking:?}");
 }
 
 #[test]
-fn writes_may_linger_but_not_what_writers_wait_for() {
+fn client_writes_may_linger_but_move_steps_may_not() {
     let kinds = writes(0..1, 1).chain([Kind::Seal(Seal::default()), Kind::InsertShards(Chunk::default())]);
-    let may: Vec<_> = kinds.map(|kind| ShardKv::may_linger(&Command { kind: Some(kind) })).collect();
-    assert_eq!(may, [true, false, false]);
+    let may_linger: Vec<_> = kinds.map(|kind| ShardKv::may_linger(&Command { kind: Some(kind) })).collect();
+    assert_eq!(may_linger, [true, false, false]);
 }

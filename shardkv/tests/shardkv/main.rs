@@ -1,8 +1,8 @@
 //! Integration tests of the shard group's state machine. They run in memory, on `flotilla-shardkv-testkit`.
 
+mod arbitrary_input;
 mod convergence;
-mod cost;
-mod hostile;
+mod read_amplification;
 mod restore;
 mod rollback;
 mod rows;

@@ -9,127 +9,133 @@ use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::restore::{
     AbandonRestore, OpenRestore, PublishRestore, RestoreRows, RestoreState,
 };
-use flotilla_shardkv::api::{Answer, Code, Query, Row, RowKind, WriteId};
-use flotilla_shardkv::export::{ExportRow, heirs};
+use flotilla_shardkv::api::{Code, Query, QueryResult, Row, RowKind, WriteId};
+use flotilla_shardkv::export::{ExportRow, overlapping_shards};
 use flotilla_shardkv::rows::RowKey;
-use flotilla_shardkv_testkit::world::{self, Group, World, append, delete, put};
+use flotilla_shardkv_testkit::cluster::{self, Group, TestCluster, append, delete, put};
 use flotilla_types::slot::SLOTS;
 use flotilla_types::{ConfigNum, Engine, GroupId, ShardConfig, ShardId, WriteBatch, shard_of_key};
 use proptest::prelude::*;
 
-const RESTORE: u64 = 77;
+const RESTORE_ID: u64 = 77;
 
 /// A cluster whose shards are spread over its groups.
-fn cluster(shards: u32, groups: u64) -> World {
-    let mut world = World::new(shards);
+fn new_cluster(shards: u32, groups: u64) -> TestCluster {
+    let mut cluster = TestCluster::new(shards);
     let owners = (0..u64::from(shards)).map(|shard| shard % groups + 1).collect();
-    world.configs.push(ShardConfig { num: 1, shards: owners });
+    cluster.configs.push(ShardConfig { num: 1, shards: owners });
     for gid in 1..=groups {
         let mut group = Group::new(Options::new(GroupId(gid), ConfigNum(1), shards));
-        group.commit(Kind::Adopt(world.configs[1].clone()));
-        world.groups.push(group);
+        group.commit(Kind::Reconfigure(cluster.configs[1].clone()));
+        cluster.groups.push(group);
     }
-    world
+    cluster
 }
 
-fn owner(world: &World, key: &[u8]) -> GroupId {
-    world.configs[1].owner(shard_of_key(key, world.shards))
+fn owner(cluster: &TestCluster, key: &[u8]) -> GroupId {
+    cluster.configs[1].owner(shard_of_key(key, cluster.shards))
 }
 
 fn export(group: &Group) -> Vec<(ShardId, Vec<ExportRow>)> {
     let (kv, view) = (&group.leader.kv, group.leader.engine.view());
-    let shards = kv.exports().into_iter().map(|exported| exported.shard);
+    let shards = kv.exportable_shards().into_iter().map(|info| info.shard);
     let rows = |shard| kv.export(&view, shard, b"", b"").map(|row| row.expect("memory")).collect();
     shards.map(|shard| (shard, rows(shard))).collect()
 }
 
-fn restored(group: &Group, file: u32, shard: ShardId) -> RestoreState {
-    match group.leader.query(Query::Restore { restore: RESTORE, file, shard }) {
-        Answer::Restore(state) => state,
+fn restore_state(group: &Group, file: u32, shard: ShardId) -> RestoreState {
+    match group.leader.query(Query::Restore { restore: RESTORE_ID, file, shard }) {
+        QueryResult::Restore(state) => state,
         other => panic!("{other:?}"),
     }
 }
 
 /// The commands that carry one shard of the old cluster, two rows to a piece: for each heir its own.
-fn pieces(from: &Group, shard: ShardId, rows: Vec<ExportRow>, shards: (u32, u32)) -> Vec<RestoreRows> {
-    let exported = from.leader.kv.export_of(shard).expect("it serves");
+fn restore_batches(
+    from: &Group,
+    shard: ShardId,
+    rows: Vec<ExportRow>,
+    shards: (u32, u32),
+) -> Vec<RestoreRows> {
+    let info = from.leader.kv.export_info(shard).expect("it serves");
     let mut all = Vec::new();
-    for heir in heirs(shard, shards.0, shards.1) {
-        let goes =
-            |row: &&ExportRow| row.kind == RowKind::Session || shard_of_key(&row.key, shards.1) == heir;
-        let rows: Vec<Row> = rows.iter().filter(goes).cloned().map(ExportRow::into_stored).collect();
+    for target in overlapping_shards(shard, shards.0, shards.1) {
+        let belongs =
+            |row: &&ExportRow| row.kind == RowKind::Session || shard_of_key(&row.key, shards.1) == target;
+        let rows: Vec<Row> = rows.iter().filter(belongs).cloned().map(ExportRow::into_stored).collect();
         let count = rows.chunks(2).count();
-        let mut piece = |piece: usize, last: bool, rows: &[Row]| {
+        let mut push_batch = |push_batch: usize, last: bool, rows: &[Row]| {
             all.push(RestoreRows {
-                restore: RESTORE,
-                shard: heir.get(),
+                restore: RESTORE_ID,
+                shard: target.get(),
                 file: shard.get(),
-                piece: piece as u64,
+                batch: push_batch as u64,
                 last,
                 rows: rows.to_vec(),
-                counter: exported.counter,
-                time_ms: exported.time_ms,
-                floor_ms: exported.floor_ms,
+                counter: info.counter,
+                time_ms: info.time_ms,
+                floor_ms: info.floor_ms,
                 ..RestoreRows::default()
             });
         };
-        rows.chunks(2).enumerate().for_each(|(index, rows)| piece(index, false, rows));
-        piece(count, true, &[]);
+        rows.chunks(2).enumerate().for_each(|(index, rows)| push_batch(index, false, rows));
+        push_batch(count, true, &[]);
     }
     all
 }
 
 /// Restores `old` into `new`; every piece comes twice, and the pieces of the files mingle.
-fn restore(old: &World, new: &mut World) {
+fn restore(old: &TestCluster, new: &mut TestCluster) {
     for group in &mut new.groups {
-        let open = Kind::OpenRestore(OpenRestore { restore: RESTORE, config: 1 });
+        let open = Kind::OpenRestore(OpenRestore { restore: RESTORE_ID, config: 1 });
         assert_eq!(group.commit(open.clone()).code(), Code::Ok);
         assert_eq!(group.commit(open).code(), Code::Ok);
     }
     let mut all = Vec::new();
     for group in &old.groups {
         for (shard, rows) in export(group) {
-            all.push(pieces(group, shard, rows, (old.shards, new.shards)).into_iter());
+            all.push(restore_batches(group, shard, rows, (old.shards, new.shards)).into_iter());
         }
     }
     while !all.is_empty() {
         let next: Vec<_> = all.iter_mut().filter_map(Iterator::next).collect();
-        for piece in next {
-            let gid = new.configs[1].owner(ShardId(piece.shard));
+        for batch in next {
+            let gid = new.configs[1].owner(ShardId(batch.shard));
             let group = new.group(gid).expect("the owner exists");
             for _ in 0..2 {
-                assert_eq!(group.commit(Kind::RestoreRows(piece.clone())).code(), Code::Ok, "{piece:?}");
+                assert_eq!(group.commit(Kind::RestoreRows(batch.clone())).code(), Code::Ok, "{batch:?}");
             }
             assert!(
-                matches!(restored(group, piece.file, ShardId(piece.shard)), RestoreState::Open { whole, .. } if whole == piece.last)
+                matches!(restore_state(group, batch.file, ShardId(batch.shard)), RestoreState::Open { complete: is_complete, .. } if is_complete == batch.last)
             );
         }
-        all.retain(|pieces| pieces.len() > 0);
+        all.retain(|batches| batches.len() > 0);
     }
 }
 
-fn keys(world: &World) -> BTreeMap<Bytes, ExportRow> {
-    let rows = world.groups.iter().flat_map(export).flat_map(|(_, rows)| rows);
+fn keys(cluster: &TestCluster) -> BTreeMap<Bytes, ExportRow> {
+    let rows = cluster.groups.iter().flat_map(export).flat_map(|(_, rows)| rows);
     rows.filter(|row| row.kind == RowKind::Data).map(|row| (row.key.clone(), row)).collect()
 }
 
 #[test]
-fn every_slot_of_a_shard_is_in_one_of_its_heirs() {
+fn overlapping_shards_cover_every_slot() {
     for (old, new) in [(1, 1), (3, 5), (5, 3), (64, 64), (64, 100), (SLOTS, 7), (7, SLOTS)] {
         let mut slots = 0;
         for slot in 0..SLOTS {
-            let (shard, heir) = (slot * old / SLOTS, slot * new / SLOTS);
-            slots += u32::from(heirs(ShardId(shard), old, new).any(|found| found.get() == heir));
+            let (shard, target) = (slot * old / SLOTS, slot * new / SLOTS);
+            slots +=
+                u32::from(overlapping_shards(ShardId(shard), old, new).any(|found| found.get() == target));
         }
         assert_eq!(slots, SLOTS, "{old} shards to {new}");
-        let heirs = (0..old).flat_map(|shard| heirs(ShardId(shard), old, new)).count() as u32;
-        assert!(heirs <= old + new, "{old} shards to {new}: no more heirs than needed");
+        let targets = (0..old).flat_map(|shard| overlapping_shards(ShardId(shard), old, new)).count() as u32;
+        assert!(targets <= old + new, "{old} shards to {new}: no more heirs than needed");
     }
 }
 
 #[test]
-fn nothing_is_served_before_it_is_published_and_only_an_empty_group_restores() {
-    let (old, mut new) = (cluster(1, 1), cluster(2, 1));
+fn restore_needs_empty_group_and_serves_only_after_publish() {
+    let (old, mut new) = (new_cluster(1, 1), new_cluster(2, 1));
     restore(&old, &mut new);
     let group = &mut new.groups[0];
     assert_eq!(group.get(&Bytes::from_static(b"a"), 5).code(), Code::NotReady);
@@ -139,90 +145,96 @@ fn nothing_is_served_before_it_is_published_and_only_an_empty_group_restores() {
     let other = OpenRestore { restore: 78, config: 1 };
     assert_eq!(group.commit(Kind::OpenRestore(other)).code(), Code::Invalid);
     assert_eq!(group.commit(Kind::PublishRestore(PublishRestore { restore: 78 })).code(), Code::OutDated);
-    let has = |group: &Group| [RESTORE, 78, 0].map(|restore| group.leader.kv.has_restore(restore));
+    let has = |group: &Group| [RESTORE_ID, 78, 0].map(|restore| group.leader.kv.has_restore(restore));
     assert_eq!(has(group), [true, false, false]);
     for _ in 0..2 {
-        assert_eq!(group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE })).code(), Code::Ok);
+        assert_eq!(
+            group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID })).code(),
+            Code::Ok
+        );
     }
     assert_eq!(has(group), [true, false, false]);
-    assert_eq!(restored(group, 0, ShardId(0)), RestoreState::Published);
+    assert_eq!(restore_state(group, 0, ShardId(0)), RestoreState::Published);
     assert_eq!(group.commit(Kind::OpenRestore(other)).code(), Code::Invalid);
     assert_eq!(new.write(GroupId(1), b"a", Some(id), put(b"a", b"1", 0)).code(), Code::Ok);
 
-    let mut used = cluster(1, 1);
+    let mut used = new_cluster(1, 1);
     used.write(GroupId(1), b"a", None, put(b"a", b"1", 0));
     assert_eq!(used.groups[0].commit(Kind::OpenRestore(other)).code(), Code::Invalid);
 }
 
 #[test]
-fn a_restore_that_is_given_up_leaves_nothing_behind() {
-    let (mut old, mut new) = (cluster(1, 1), cluster(2, 1));
+fn abandoned_restore_leaves_no_rows() {
+    let (mut old, mut new) = (new_cluster(1, 1), new_cluster(2, 1));
     let id = WriteId { client: 1, lane: 0, seq: 1, issued_at_ms: 1_000_000 };
     for key in [&b"a"[..], b"b", b"c"] {
         old.write(GroupId(1), key, Some(id), put(key, b"old", 0));
     }
     restore(&old, &mut new);
-    let abandon = |restore, fresh| Kind::AbandonRestore(AbandonRestore { restore, fresh });
+    let abandon = |restore, fresh_config| Kind::AbandonRestore(AbandonRestore { restore, fresh_config });
     let group = &mut new.groups[0];
     assert_eq!(group.commit(abandon(78, 2)).code(), Code::OutDated);
-    assert_eq!(group.commit(abandon(RESTORE, 1)).code(), Code::Invalid, "rows of it would stay");
-    assert_eq!(group.commit(abandon(RESTORE, 2)).code(), Code::Ok);
-    assert_eq!(group.commit(abandon(RESTORE, 2)).code(), Code::OutDated);
-    assert_eq!(restored(group, 0, ShardId(0)), RestoreState::Unknown);
-    assert!(keys(&new).is_empty() && new.groups[0].leader.kv.used().is_none());
+    assert_eq!(group.commit(abandon(RESTORE_ID, 1)).code(), Code::Invalid, "rows of it would stay");
+    assert_eq!(group.commit(abandon(RESTORE_ID, 2)).code(), Code::Ok);
+    assert_eq!(group.commit(abandon(RESTORE_ID, 2)).code(), Code::OutDated);
+    assert_eq!(restore_state(group, 0, ShardId(0)), RestoreState::Unknown);
+    assert!(keys(&new).is_empty() && new.groups[0].leader.kv.first_written_shard().is_none());
     let config = ShardConfig { num: 2, ..new.configs[1].clone() };
     let group = &mut new.groups[0];
-    assert_eq!(group.commit(Kind::Adopt(config)).code(), Code::Ok);
-    let open = Kind::OpenRestore(OpenRestore { restore: RESTORE, config: 2 });
+    assert_eq!(group.commit(Kind::Reconfigure(config)).code(), Code::Ok);
+    let open = Kind::OpenRestore(OpenRestore { restore: RESTORE_ID, config: 2 });
     assert_eq!(group.commit(open).code(), Code::Ok, "the same again");
-    assert!(matches!(restored(group, 0, ShardId(0)), RestoreState::Open { pieces: 0, whole: false }));
-    assert_eq!(group.commit(abandon(RESTORE, 3)).code(), Code::Ok);
+    assert!(matches!(
+        restore_state(group, 0, ShardId(0)),
+        RestoreState::Open { batches: 0, complete: false }
+    ));
+    assert_eq!(group.commit(abandon(RESTORE_ID, 3)).code(), Code::Ok);
     assert_eq!(new.write(GroupId(1), b"a", Some(id), put(b"a", b"1", 0)).code(), Code::Ok);
 }
 
 /// Rows in bulk reach the disk by themselves. A crash may leave them where even the beginning of the restore is forgotten.
 #[test]
-fn rows_of_a_restore_that_is_still_to_come_are_not_seen() {
-    let (mut old, mut new) = (cluster(1, 1), cluster(1, 1));
+fn rows_ingested_ahead_of_the_log_are_invisible_after_crash() {
+    let (mut old, mut new) = (new_cluster(1, 1), new_cluster(1, 1));
     let keys = [&b"a"[..], b"b", b"c", b"d"];
     keys.iter().for_each(|key| drop(old.write(GroupId(1), key, None, put(key, &[7; 50], 0))));
-    let mut crashed = new.groups[0].leader.copy();
+    let mut crashed = new.groups[0].leader.clone_from_rows();
     let digest = crashed.digest();
     restore(&old, &mut new);
-    assert!(new.groups[0].leader.bulks > 0, "all came one by one");
+    assert!(new.groups[0].leader.sideloaded_count > 0, "all came one by one");
     let mut early = WriteBatch::default();
     let is_data = |key: &Bytes| matches!(RowKey::decode(key), Some(RowKey::Data { .. }));
-    let rows = world::invariants::rows(&new.groups[0].leader, &RowKey::SHARD_ROWS, b"");
+    let rows = cluster::invariants::rows(&new.groups[0].leader, &RowKey::SHARD_ROWS, b"");
     rows.into_iter().filter(|(key, _)| is_data(key)).for_each(|(key, row)| early.put(key, row));
     assert_eq!(early.ops.len(), keys.len());
     crashed.engine.write(early).expect("memory does not fail");
     crashed.restart();
-    assert_eq!((crashed.digest(), crashed.sweep()), (digest, 0));
+    assert_eq!((crashed.digest(), crashed.collect_garbage()), (digest, 0));
     let get = Query::Get { shard: ShardId(0), key: Bytes::from_static(b"a"), now_ms: 5 };
-    assert!(matches!(crashed.query(get), Answer::Reply(reply) if reply.code() == Code::NoKey));
+    assert!(matches!(crashed.query(get), QueryResult::Reply(reply) if reply.code() == Code::NoKey));
     let (start, end) = (Bytes::new(), Bytes::new());
     let all = Query::Scan { shard: ShardId(0), start, end, rows_max: 9, keys_only: false, now_ms: 5 };
-    assert!(matches!(crashed.query(all), Answer::Page(page) if page.rows.is_empty()));
+    assert!(matches!(crashed.query(all), QueryResult::Page(page) if page.rows.is_empty()));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_restored_cluster_is_the_old_one_to_its_clients(
+    fn restore_preserves_keys_versions_and_sessions(
         (old_shards, new_shards) in (1u32..6, 1u32..6),
         (old_groups, new_groups) in (1u64..4, 1u64..4),
         writes in prop::collection::vec((0u8..12, 0u8..5, 0u64..3, 0u64..200), 1..60),
     ) {
         let (old_groups, new_groups) = (old_groups.min(old_shards.into()), new_groups.min(new_shards.into()));
-        let (mut old, mut new) = (cluster(old_shards, old_groups), cluster(new_shards, new_groups));
+        let (mut old, mut new) = (new_cluster(old_shards, old_groups), new_cluster(new_shards, new_groups));
         let mut last = BTreeMap::new();
-        for (index, (key, what, client, later)) in writes.into_iter().enumerate() {
-            old.now_ms += later;
+        for (index, (key, op_kind, client, delay_ms)) in writes.into_iter().enumerate() {
+            old.now_ms += delay_ms;
             let key = format!("key{key}");
             let key = key.as_bytes();
             let id = WriteId { client, lane: 0, seq: index as u64 + 1, issued_at_ms: old.now_ms };
-            let op = match what {
+            let op = match op_kind {
                 0 => delete(key),
                 1 => put(key, b"short", 150),
                 2 => put(key, b"long", 1 << 40),
@@ -236,12 +248,12 @@ proptest! {
         prop_assert_eq!(keys(&old), keys(&new));
         new.now_ms = old.now_ms;
         for group in &mut new.groups {
-            prop_assert_eq!(group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE })).code(), Code::Ok);
+            prop_assert_eq!(group.commit(Kind::PublishRestore(PublishRestore { restore: RESTORE_ID })).code(), Code::Ok);
         }
         for (key, id, op, reply) in last.into_values() {
             let gid = owner(&new, &key);
-            let again = new.write(gid, &key, Some(id), op);
-            prop_assert_eq!((again.code(), again.version), (reply.code(), reply.version), "a retry hears the first answer");
+            let retry = new.write(gid, &key, Some(id), op);
+            prop_assert_eq!((retry.code(), retry.version), (reply.code(), reply.version), "a retry hears the first answer");
         }
         for row in keys(&old).into_values() {
             let gid = owner(&new, &row.key);

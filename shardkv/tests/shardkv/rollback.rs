@@ -4,91 +4,91 @@
 use flotilla_shardkv::Options;
 use flotilla_shardkv::api::command::Kind;
 use flotilla_shardkv::api::{Code, Reply, ShardPhase};
-use flotilla_shardkv_testkit::world::{Group, World, copy, delete, put};
+use flotilla_shardkv_testkit::cluster::{Group, TestCluster, delete, put, to_bytes};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine};
 
-const OLD: GroupId = GroupId(1);
-const NEW: GroupId = GroupId(2);
+const SOURCE: GroupId = GroupId(1);
+const TARGET: GroupId = GroupId(2);
 const SHARD: ShardId = ShardId(0);
 const KEY: &[u8] = b"key";
 
 /// The shard goes from the old owner to the new one, and back.
-fn there_and_back() -> World {
-    let mut world = World::new(1);
-    for (num, gid) in (1..).zip([OLD, NEW, OLD]) {
-        world.configs.push(ShardConfig { num, shards: vec![gid.get()] });
+fn round_trip_cluster() -> TestCluster {
+    let mut cluster = TestCluster::new(1);
+    for (num, gid) in (1..).zip([SOURCE, TARGET, SOURCE]) {
+        cluster.configs.push(ShardConfig { num, shards: vec![gid.get()] });
     }
-    for gid in [OLD, NEW] {
-        world.groups.push(Group::new(Options::new(gid, ConfigNum(1), 1)));
+    for gid in [SOURCE, TARGET] {
+        cluster.groups.push(Group::new(Options::new(gid, ConfigNum(1), 1)));
     }
-    world
+    cluster
 }
 
-fn adopt(world: &mut World, num: usize) {
-    for gid in [OLD, NEW] {
-        let config = world.configs[num].clone();
-        assert_eq!(group(world, gid).commit(Kind::Adopt(config)).code(), Code::Ok);
+fn reconfigure(cluster: &mut TestCluster, num: usize) {
+    for gid in [SOURCE, TARGET] {
+        let config = cluster.configs[num].clone();
+        assert_eq!(group(cluster, gid).commit(Kind::Reconfigure(config)).code(), Code::Ok);
     }
 }
 
-fn group(world: &mut World, gid: GroupId) -> &mut Group {
-    world.group(gid).expect("it was made")
+fn group(cluster: &mut TestCluster, gid: GroupId) -> &mut Group {
+    cluster.group(gid).expect("it was made")
 }
 
-fn read(world: &mut World, gid: GroupId) -> Reply {
-    let now_ms = world.now_ms;
-    group(world, gid).get(&copy(KEY), now_ms)
+fn read(cluster: &mut TestCluster, gid: GroupId) -> Reply {
+    let now_ms = cluster.now_ms;
+    group(cluster, gid).get(&to_bytes(KEY), now_ms)
 }
 
-fn write(world: &mut World, gid: GroupId, value: &[u8]) {
-    assert_eq!(world.write(gid, KEY, None, put(KEY, value, 0)).code(), Code::Ok);
+fn write(cluster: &mut TestCluster, gid: GroupId, value: &[u8]) {
+    assert_eq!(cluster.write(gid, KEY, None, put(KEY, value, 0)).code(), Code::Ok);
 }
 
 /// The new owner dies with the last piece in its hands, or after it has committed that and served a write.
-fn comes_back(has_served: bool) {
-    let mut world = there_and_back();
-    adopt(&mut world, 1);
-    write(&mut world, OLD, b"before");
-    adopt(&mut world, 2);
-    let rows = world.pull_of(NEW, SHARD).expect("the shard is on its way");
-    assert!(world.step(NEW, &rows), "the rows arrive");
-    let rest = world.pull_of(NEW, SHARD).expect("the rest is wanted");
+fn assert_shard_returns(has_served: bool) {
+    let mut cluster = round_trip_cluster();
+    reconfigure(&mut cluster, 1);
+    write(&mut cluster, SOURCE, b"before");
+    reconfigure(&mut cluster, 2);
+    let rows = cluster.pull_action(TARGET, SHARD).expect("the shard is on its way");
+    assert!(cluster.step(TARGET, &rows), "the rows arrive");
+    let rest = cluster.pull_action(TARGET, SHARD).expect("the rest is wanted");
     if has_served {
-        assert!(world.step(NEW, &rest), "the last piece arrives");
-        write(&mut world, NEW, b"after");
+        assert!(cluster.step(TARGET, &rest), "the last piece arrives");
+        write(&mut cluster, TARGET, b"after");
     } else {
-        drop(world.perform(NEW, &rest));
+        drop(cluster.execute(TARGET, &rest));
     }
 
     // The old owner hears that the move is taken back, and does what it can.
     for _ in 0..3 {
-        let actions = group(&mut world, OLD).leader.kv.actions();
+        let actions = group(&mut cluster, SOURCE).leader.kv.actions();
         for action in &actions {
-            world.step(OLD, action);
+            cluster.step(SOURCE, action);
         }
     }
-    let kv = &group(&mut world, OLD).leader.kv;
+    let kv = &group(&mut cluster, SOURCE).leader.kv;
     assert_eq!((kv.config(), kv.phase(SHARD)), (ConfigNum(3), ShardPhase::Sealed));
-    let refused = read(&mut world, OLD);
+    let refused = read(&mut cluster, SOURCE);
     assert_eq!(refused.code(), Code::WrongGroup, "{refused:?}");
-    assert_eq!(refused.hint.map(|hint| hint.gid), Some(NEW.get()));
+    assert_eq!(refused.hint.map(|hint| hint.gid), Some(TARGET.get()));
 
-    group(&mut world, NEW).leader.restart();
-    world.settle();
+    group(&mut cluster, TARGET).leader.restart();
+    cluster.settle();
     let last: &[u8] = if has_served { b"after" } else { b"before" };
-    assert_eq!(read(&mut world, OLD).value.as_deref(), Some(last));
-    assert_eq!(group(&mut world, OLD).leader.kv.phase(SHARD), ShardPhase::Serving);
-    assert_eq!(group(&mut world, NEW).leader.kv.phase(SHARD), ShardPhase::Absent);
+    assert_eq!(read(&mut cluster, SOURCE).value.as_deref(), Some(last));
+    assert_eq!(group(&mut cluster, SOURCE).leader.kv.phase(SHARD), ShardPhase::Serving);
+    assert_eq!(group(&mut cluster, TARGET).leader.kv.phase(SHARD), ShardPhase::Absent);
 }
 
 #[test]
-fn a_shard_whose_new_owner_died_before_it_had_everything_comes_back() {
-    comes_back(false);
+fn shard_returns_after_target_crash_before_final_chunk() {
+    assert_shard_returns(false);
 }
 
 #[test]
-fn a_shard_whose_new_owner_died_after_it_had_served_comes_back_with_its_writes() {
-    comes_back(true);
+fn shard_returns_with_writes_after_target_crash_while_serving() {
+    assert_shard_returns(true);
 }
 
 /// After each command the world checks that the key has at most one change-log entry, and that it is indexed.
@@ -96,19 +96,19 @@ fn a_shard_whose_new_owner_died_after_it_had_served_comes_back_with_its_writes()
 fn change_log_entries_of_rolled_back_moves_do_not_pile_up() {
     // Whether the key is deleted or written: in a move, after that is taken back, and in the next move.
     for deletes in 0..8 {
-        let mut world = there_and_back();
-        world.configs.push(ShardConfig { num: 4, shards: vec![NEW.get()] });
-        adopt(&mut world, 1);
-        write(&mut world, OLD, b"before");
+        let mut cluster = round_trip_cluster();
+        cluster.configs.push(ShardConfig { num: 4, shards: vec![TARGET.get()] });
+        reconfigure(&mut cluster, 1);
+        write(&mut cluster, SOURCE, b"before");
         for step in 0..3 {
-            adopt(&mut world, step + 2);
+            reconfigure(&mut cluster, step + 2);
             match deletes >> step & 1 {
-                0 => write(&mut world, OLD, b"again"),
-                _ => drop(world.write(OLD, KEY, None, delete(KEY))),
+                0 => write(&mut cluster, SOURCE, b"again"),
+                _ => drop(cluster.write(SOURCE, KEY, None, delete(KEY))),
             }
         }
-        world.settle();
-        let found = read(&mut world, NEW);
+        cluster.settle();
+        let found = read(&mut cluster, TARGET);
         assert_eq!(found.code(), if deletes < 4 { Code::Ok } else { Code::NoKey }, "{deletes:03b}");
     }
 }

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use flotilla_shardkv::api::{Code, RowKind};
 use flotilla_shardkv::rows::{RowKey, ShardPrefix};
-use flotilla_shardkv::values::{ChangeRow, DataRow, Outcome, SessionRow};
+use flotilla_shardkv::values::{ChangeRow, DataRow, OpResult, SessionRow};
 use flotilla_types::{ClientId, ConfigNum, ShardId};
 use proptest::prelude::*;
 
 fn prefix() -> impl Strategy<Value = ShardPrefix> {
     (any::<u32>(), any::<u64>())
-        .prop_map(|(shard, num)| ShardPrefix { shard: ShardId(shard), acquired: ConfigNum(num) })
+        .prop_map(|(shard, num)| ShardPrefix { shard: ShardId(shard), acquired_config: ConfigNum(num) })
 }
 
 fn bytes() -> impl Strategy<Value = Bytes> {
@@ -40,7 +40,7 @@ fn key() -> impl Strategy<Value = RowKey> {
             RowKey::SessionAge { prefix, bucket, client: ClientId(client), lane }
         }),
         (prefix(), any::<u64>()).prop_map(|(prefix, number)| RowKey::Change { prefix, number }),
-        (prefix(), kind(), bytes()).prop_map(|(prefix, kind, key)| RowKey::ChangeOf { prefix, kind, key }),
+        (prefix(), kind(), bytes()).prop_map(|(prefix, kind, key)| RowKey::ChangeIndex { prefix, kind, key }),
         (prefix(), any::<u64>(), bytes()).prop_map(|(prefix, at_ms, key)| RowKey::Expiry {
             prefix,
             at_ms,
@@ -49,9 +49,9 @@ fn key() -> impl Strategy<Value = RowKey> {
     ]
 }
 
-fn outcome() -> impl Strategy<Value = Outcome> {
+fn op_result() -> impl Strategy<Value = OpResult> {
     let code = prop_oneof![Just(Code::Ok), Just(Code::NoKey), Just(Code::CompareFailed)];
-    (code, any::<u64>(), prop::option::of(bytes())).prop_map(|(code, version, value)| Outcome {
+    (code, any::<u64>(), prop::option::of(bytes())).prop_map(|(code, version, value)| OpResult {
         code,
         version,
         value,
@@ -80,11 +80,11 @@ proptest! {
     fn session_rows_round_trip(
         seq: u64,
         issued_at_ms: u64,
-        last in outcome(),
-        batch in prop::collection::vec(outcome(), 0..5),
+        last in op_result(),
+        batch in prop::collection::vec(op_result(), 0..5),
     ) {
         // Only the operations of a batch read.
-        let row = SessionRow { seq, issued_at_ms, outcome: Outcome { value: None, ..last }, batch };
+        let row = SessionRow { seq, issued_at_ms, result: OpResult { value: None, ..last }, batch };
         prop_assert_eq!(SessionRow::decode(&row.encode().into()), Some(row));
     }
 
@@ -95,7 +95,7 @@ proptest! {
     }
 
     #[test]
-    fn other_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
+    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
         let bytes = Bytes::from(bytes);
         RowKey::decode(&bytes);
         RowKey::prefix_of(&bytes);
@@ -106,14 +106,14 @@ proptest! {
 }
 
 #[test]
-fn a_newer_format_is_refused() {
+fn newer_format_is_refused() {
     assert_eq!(DataRow::decode(&Bytes::from_static(&[2; 40])), None);
     assert_eq!(SessionRow::decode(&Bytes::from_static(&[2; 40])), None);
     assert_eq!(ChangeRow::decode(&Bytes::from_static(&[2; 40])), None);
 }
 
 #[test]
-fn session_rows_of_old_dumps_keep_their_meaning() {
+fn stored_session_codes_are_stable() {
     let row = |code: u8| {
         let fields: [&[u8]; 6] =
             [&[1], &5_u64.to_be_bytes(), &6_u64.to_be_bytes(), &[code], &7_u64.to_be_bytes(), &[0, 0]];
@@ -122,7 +122,7 @@ fn session_rows_of_old_dumps_keep_their_meaning() {
     for (byte, code) in [(0, Code::Ok), (1, Code::NoKey), (2, Code::CompareFailed)] {
         let decoded = SessionRow::decode(&row(byte)).expect("a session row");
         assert_eq!(decoded.encode(), row(byte));
-        assert_eq!(decoded.reply().code(), code);
+        assert_eq!(decoded.into_reply().code(), code);
     }
     assert_eq!(SessionRow::decode(&row(3)), None);
 }

@@ -6,61 +6,77 @@ use serde::Serialize;
 
 use crate::error::BenchError;
 use crate::op::Op;
-use crate::plan::Plan;
-use crate::report::Report;
-use crate::run::{Voice, run};
-use crate::servers::Processes;
+use crate::plan::BenchPlan;
+use crate::processes::Processes;
+use crate::report::BenchReport;
+use crate::run::{ProgressCallback, run};
 use crate::store::AnyStore;
-use crate::subject::Subject;
 use crate::target::Target;
+use crate::target_state::TargetState;
 
 /// Connecting and one operation may take so long, if nobody says otherwise.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A target with everything that is needed to measure it again and again.
 #[derive(Clone, Debug)]
-pub struct Contender {
+pub struct BenchTarget {
     endpoints: Vec<String>,
     servers: Processes,
-    subject: Subject,
+    target_state: TargetState,
     timeout: Duration,
 }
 
-impl Contender {
+impl BenchTarget {
     /// The target at these endpoints. `run` is any number that no earlier process has used; `servers` are its processes, or
     /// none: then those that listen at the endpoints.
-    pub fn new(target: Target, endpoints: Vec<String>, servers: Processes, run: u32, plan: &Plan) -> Self {
-        let servers = if servers.is_empty() { Processes::listening(&endpoints) } else { servers };
-        Self { endpoints, servers, subject: Subject::new(target, run, plan), timeout: TIMEOUT }
+    pub fn new(
+        target: Target,
+        endpoints: Vec<String>,
+        servers: Processes,
+        run_id: u32,
+        plan: &BenchPlan,
+    ) -> Self {
+        let servers = if servers.is_empty() { Processes::listening_on(&endpoints) } else { servers };
+        Self {
+            endpoints,
+            servers,
+            target_state: TargetState::new(target, run_id, plan),
+            timeout: DEFAULT_TIMEOUT,
+        }
     }
 
     /// The same with another limit for how long connecting, and one operation, may take.
-    pub fn within(self, timeout: Duration) -> Self {
+    pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
     /// Who it is.
     pub fn target(&self) -> Target {
-        self.subject.target
+        self.target_state.target
     }
 
     /// One run of a plan. Plans may differ in all but keys, prefix, value length and what is watched.
-    pub async fn run(&mut self, plan: &Plan, voice: Voice<'_>) -> Result<Report, BenchError> {
-        plan.check(self.target())?;
+    pub async fn run(
+        &mut self,
+        plan: &BenchPlan,
+        on_progress: ProgressCallback<'_>,
+    ) -> Result<BenchReport, BenchError> {
+        plan.validate(self.target())?;
         let clients = plan.clients.div_ceil(plan.connections);
         let mut stores = Vec::with_capacity(plan.connections);
-        for at in 0..plan.connections {
+        for index in 0..plan.connections {
             stores.push(
-                Box::pin(AnyStore::open(self.target(), &self.endpoints, at, clients, self.timeout)).await?,
+                Box::pin(AnyStore::open(self.target(), &self.endpoints, index, clients, self.timeout))
+                    .await?,
             );
         }
-        Box::pin(run(&mut self.subject, &stores, plan, &self.servers, voice)).await
+        Box::pin(run(&mut self.target_state, &stores, plan, &self.servers, on_progress)).await
     }
 }
 
 /// The same plan for several targets.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Row {
+pub struct ComparisonRow {
     /// What clients did.
     pub op: Op,
     /// How many.
@@ -68,20 +84,20 @@ pub struct Row {
     /// How many connections they shared.
     pub connections: usize,
     /// For each target the run in the middle by throughput.
-    pub results: Vec<Report>,
+    pub results: Vec<BenchReport>,
     /// The first target by each other one.
     pub ratios: Vec<Ratio>,
     /// Every run, in the order in which they were made.
-    pub runs: Vec<Report>,
+    pub runs: Vec<BenchReport>,
 }
 
 /// One target by another: the middle of what each round gave.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Ratio {
     /// Who.
-    pub of: Target,
+    pub target: Target,
     /// By whom.
-    pub to: Target,
+    pub peer: Target,
     /// Operations a second.
     pub ops_per_s: f64,
     /// The latency that half of the operations did not exceed: below 1 is faster.
@@ -91,54 +107,57 @@ pub struct Ratio {
 }
 
 /// Measures every contender that can do the plan's operation, in turn, so often.
-pub async fn row(
-    contenders: &mut [Contender],
-    plan: &Plan,
+pub async fn compare_targets(
+    targets: &mut [BenchTarget],
+    plan: &BenchPlan,
     rounds: usize,
-    voice: Voice<'_>,
-) -> Result<Row, BenchError> {
-    let mut rounds_done: Vec<Vec<Report>> = Vec::new();
+    on_progress: ProgressCallback<'_>,
+) -> Result<ComparisonRow, BenchError> {
+    let mut completed_rounds: Vec<Vec<BenchReport>> = Vec::new();
     for _ in 0..rounds.max(1) {
         let mut round = Vec::new();
-        for contender in contenders.iter_mut().filter(|one| one.target().why_not(plan.op).is_none()) {
-            round.push(contender.run(plan, voice).await?);
+        for target in
+            targets.iter_mut().filter(|target| target.target().unsupported_reason(plan.op).is_none())
+        {
+            round.push(target.run(plan, on_progress).await?);
         }
-        rounds_done.push(round);
+        completed_rounds.push(round);
     }
-    Ok(summary(plan, rounds_done))
+    Ok(summarize(plan, completed_rounds))
 }
 
-fn summary(plan: &Plan, rounds: Vec<Vec<Report>>) -> Row {
+fn summarize(plan: &BenchPlan, rounds: Vec<Vec<BenchReport>>) -> ComparisonRow {
     let count = rounds.first().map_or(0, Vec::len);
-    let results = (0..count).map(|at| middle_report(&rounds, at)).collect();
-    let ratios = (1..count).map(|at| ratio(&rounds, at)).collect();
+    let results = (0..count).map(|index| median_report(&rounds, index)).collect();
+    let ratios = (1..count).map(|index| ratio(&rounds, index)).collect();
     let runs = rounds.into_iter().flatten().collect();
-    Row { op: plan.op, clients: plan.clients, connections: plan.connections, results, ratios, runs }
+    ComparisonRow { op: plan.op, clients: plan.clients, connections: plan.connections, results, ratios, runs }
 }
 
 /// The run in the middle; of an even number the slower one.
-fn middle_report(rounds: &[Vec<Report>], at: usize) -> Report {
-    let mut runs: Vec<&Report> = rounds.iter().map(|round| &round[at]).collect();
+fn median_report(rounds: &[Vec<BenchReport>], index: usize) -> BenchReport {
+    let mut runs: Vec<&BenchReport> = rounds.iter().map(|round| &round[index]).collect();
     runs.sort_by(|a, b| a.ops_per_s.total_cmp(&b.ops_per_s));
     runs[(runs.len() - 1) / 2].clone()
 }
 
-fn ratio(rounds: &[Vec<Report>], at: usize) -> Ratio {
-    let of_rounds = |figure: fn(&Report) -> f64| {
-        let ratios = rounds.iter().map(|round| figure(&round[0]) / figure(&round[at]).max(f64::MIN_POSITIVE));
-        middle(ratios.collect())
+fn ratio(rounds: &[Vec<BenchReport>], index: usize) -> Ratio {
+    let median_ratio = |metric: fn(&BenchReport) -> f64| {
+        let ratios =
+            rounds.iter().map(|round| metric(&round[0]) / metric(&round[index]).max(f64::MIN_POSITIVE));
+        median(ratios.collect())
     };
     Ratio {
-        of: rounds[0][0].target,
-        to: rounds[0][at].target,
-        ops_per_s: of_rounds(|report| report.ops_per_s),
-        p50: of_rounds(|report| report.p50_us as f64),
-        p99: of_rounds(|report| report.p99_us as f64),
+        target: rounds[0][0].target,
+        peer: rounds[0][index].target,
+        ops_per_s: median_ratio(|report| report.ops_per_s),
+        p50: median_ratio(|report| report.p50_us as f64),
+        p99: median_ratio(|report| report.p99_us as f64),
     }
 }
 
 /// The middle of some numbers, at least one.
-pub fn middle(mut numbers: Vec<f64>) -> f64 {
+pub fn median(mut numbers: Vec<f64>) -> f64 {
     numbers.sort_by(f64::total_cmp);
     let half = numbers.len() / 2;
     if numbers.len().is_multiple_of(2) { (numbers[half - 1] + numbers[half]) / 2.0 } else { numbers[half] }
@@ -150,20 +169,20 @@ mod tests {
     use crate::report::tests::report;
 
     #[test]
-    fn ratios_are_of_the_same_round() {
+    fn ratios_compare_runs_of_the_same_round() {
         // The machine was slow in the second round, for both.
         let rounds = [(200.0, 100.0), (100.0, 50.0), (220.0, 100.0)];
         let rounds =
             rounds.map(|(ours, theirs)| vec![report(Target::Flotilla, ours), report(Target::Etcd, theirs)]);
-        let row = summary(&Plan::default(), rounds.to_vec());
+        let row = summarize(&BenchPlan::default(), rounds.to_vec());
         assert_eq!(row.results.iter().map(|report| report.ops_per_s).collect::<Vec<_>>(), [200.0, 100.0]);
-        assert_eq!((row.ratios.len(), row.ratios[0].to, row.ratios[0].ops_per_s), (1, Target::Etcd, 2.0));
+        assert_eq!((row.ratios.len(), row.ratios[0].peer, row.ratios[0].ops_per_s), (1, Target::Etcd, 2.0));
         assert_eq!(row.runs.len(), 6);
     }
 
     #[test]
-    fn the_middle_of_an_even_number_is_between_two() {
-        assert_eq!(middle(vec![4.0, 1.0, 2.0, 3.0]), 2.5);
-        assert_eq!(middle(vec![7.0]), 7.0);
+    fn median_of_even_count_averages_middle_values() {
+        assert_eq!(median(vec![4.0, 1.0, 2.0, 3.0]), 2.5);
+        assert_eq!(median(vec![7.0]), 7.0);
     }
 }

@@ -17,7 +17,7 @@ const SYNCS_MIN: u64 = 200;
 
 /// How long `fdatasync` took after a small append.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Disk {
+pub struct FsyncLatency {
     /// How often it was tried.
     pub syncs: u64,
     /// Half of them took no longer.
@@ -29,40 +29,40 @@ pub struct Disk {
 }
 
 /// Appends and syncs in a file of its own in this folder for about so long, and removes the file.
-pub fn measure(folder: &Path, length: Duration) -> Result<Disk, BenchError> {
-    let path = folder.join(format!(".flotilla-bench-{}", std::process::id()));
-    let failed = |source| BenchError::File { path: path.clone(), source };
-    let file = OpenOptions::new().create_new(true).append(true).open(&path).map_err(failed)?;
-    let measured = syncs(file, length);
-    fs::remove_file(&path).map_err(failed)?;
-    let times = measured.map_err(failed)?;
-    Ok(Disk {
-        syncs: times.len(),
-        fsync_p50_us: times.value_at_quantile(0.5),
-        fsync_p99_us: times.value_at_quantile(0.99),
-        file_system: file_system(folder),
+pub fn measure(dir: &Path, duration: Duration) -> Result<FsyncLatency, BenchError> {
+    let path = dir.join(format!(".flotilla-bench-{}", std::process::id()));
+    let file_error = |source| BenchError::File { path: path.clone(), source };
+    let file = OpenOptions::new().create_new(true).append(true).open(&path).map_err(file_error)?;
+    let result = time_syncs(file, duration);
+    fs::remove_file(&path).map_err(file_error)?;
+    let latencies = result.map_err(file_error)?;
+    Ok(FsyncLatency {
+        syncs: latencies.len(),
+        fsync_p50_us: latencies.value_at_quantile(0.5),
+        fsync_p99_us: latencies.value_at_quantile(0.99),
+        file_system: file_system_type(dir),
     })
 }
 
-fn syncs(mut file: File, length: Duration) -> std::io::Result<hdrhistogram::Histogram<u64>> {
-    let (begun, mut times, entry) = (Instant::now(), histogram(), [b'.'; WRITE_BYTES]);
-    while begun.elapsed() < length || times.len() < SYNCS_MIN {
+fn time_syncs(mut file: File, duration: Duration) -> std::io::Result<hdrhistogram::Histogram<u64>> {
+    let (started, mut latencies, entry) = (Instant::now(), histogram(), [b'.'; WRITE_BYTES]);
+    while started.elapsed() < duration || latencies.len() < SYNCS_MIN {
         let start = Instant::now();
         file.write_all(&entry)?;
         file.sync_data()?;
-        times.saturating_record(u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX));
+        latencies.saturating_record(u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX));
     }
-    Ok(times)
+    Ok(latencies)
 }
 
 /// The kind of the mount that holds the folder: the longest mount point that the folder's path begins with.
-fn file_system(folder: &Path) -> String {
-    let folder = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
+fn file_system_type(dir: &Path) -> String {
+    let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let mounts = fs::read_to_string("/proc/mounts").unwrap_or_default();
     let mount = |line: &str| {
         let mut fields = line.split_whitespace().skip(1);
-        let (point, kind) = (fields.next()?, fields.next()?);
-        folder.starts_with(point).then(|| (point.len(), kind.to_owned()))
+        let (mount_point, kind) = (fields.next()?, fields.next()?);
+        dir.starts_with(mount_point).then(|| (mount_point.len(), kind.to_owned()))
     };
     mounts.lines().filter_map(mount).max().map_or_else(|| "unknown".to_owned(), |(_, kind)| kind)
 }
@@ -72,11 +72,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn syncs_are_timed_and_nothing_is_left() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = measure(folder.path(), Duration::from_millis(1)).unwrap();
+    fn measure_times_fsyncs_and_removes_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = measure(dir.path(), Duration::from_millis(1)).unwrap();
         assert!(disk.syncs >= SYNCS_MIN && disk.fsync_p50_us <= disk.fsync_p99_us, "{disk:?}");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         assert!(measure(Path::new("/no/such/folder"), Duration::ZERO).is_err());
     }
 }

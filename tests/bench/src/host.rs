@@ -6,9 +6,9 @@ use serde::Serialize;
 
 /// The machine that this runs on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Machine {
+pub struct HostInfo {
     /// The processor's name.
-    pub processor: String,
+    pub cpu_model: String,
     /// How many threads it runs at once, for us.
     pub cores: usize,
     /// Its memory, in MiB.
@@ -16,38 +16,40 @@ pub struct Machine {
     /// The kernel.
     pub kernel: String,
     /// How many tasks wanted to run when it began, averaged over a minute: above nothing, something else was going on.
-    pub load: String,
+    pub load_average: String,
 }
 
-impl Machine {
+impl HostInfo {
     /// This one. What cannot be found out is said to be unknown.
-    pub fn here() -> Self {
-        let cpus = read("/proc/cpuinfo");
-        let memory = read("/proc/meminfo");
+    pub fn detect() -> Self {
+        let cpus = read_or_empty("/proc/cpuinfo");
+        let memory = read_or_empty("/proc/meminfo");
         let kib =
             field(&memory, "MemTotal").and_then(|text| text.split_whitespace().next()?.parse::<u64>().ok());
         Self {
-            processor: field(&cpus, "model name").unwrap_or("unknown").to_owned(),
+            cpu_model: field(&cpus, "model name").unwrap_or("unknown").to_owned(),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             memory_mib: kib.unwrap_or(0) / 1024,
-            kernel: known(read("/proc/sys/kernel/osrelease").trim()),
-            load: known(read("/proc/loadavg").split_whitespace().next().unwrap_or_default()),
+            kernel: or_unknown(read_or_empty("/proc/sys/kernel/osrelease").trim()),
+            load_average: or_unknown(
+                read_or_empty("/proc/loadavg").split_whitespace().next().unwrap_or_default(),
+            ),
         }
     }
 
     /// In one sentence.
-    pub fn words(&self) -> String {
-        let Self { processor, cores, memory_mib, kernel, load } = self;
+    pub fn describe(&self) -> String {
+        let Self { cpu_model, cores, memory_mib, kernel, load_average } = self;
         let gib = *memory_mib as f64 / 1024.0;
-        format!("{cores} cores ({processor}), {gib:.0} GiB, Linux {kernel}, load {load} at the start")
+        format!("{cores} cores ({cpu_model}), {gib:.0} GiB, Linux {kernel}, load {load_average} at the start")
     }
 }
 
-fn read(path: &str) -> String {
+fn read_or_empty(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-fn known(text: &str) -> String {
+fn or_unknown(text: &str) -> String {
     if text.is_empty() { "unknown".to_owned() } else { text.to_owned() }
 }
 
@@ -61,9 +63,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_has_something() {
-        let machine = Machine::here();
-        assert!(machine.cores >= 1 && machine.memory_mib > 100, "{machine:?}");
-        assert!(!machine.kernel.is_empty() && machine.words().contains("cores"));
+    fn detect_finds_cores_memory_and_kernel() {
+        let host = HostInfo::detect();
+        assert!(host.cores >= 1 && host.memory_mib > 100, "{host:?}");
+        assert!(!host.kernel.is_empty() && host.describe().contains("cores"));
     }
 }

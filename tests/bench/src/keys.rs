@@ -38,13 +38,13 @@ impl fmt::Display for Distribution {
 
 /// The keys of a run: a prefix and a number of ten digits, so that their order is that of the numbers.
 #[derive(Clone, Debug)]
-pub struct Keys {
+pub struct KeySpace {
     prefix: String,
     count: u32,
     zipf: Option<Zipf>,
 }
 
-impl Keys {
+impl KeySpace {
     /// `count` keys, at least one.
     pub fn new(prefix: &str, count: u32, distribution: Distribution) -> Self {
         let zipf = (distribution == Distribution::Zipfian).then(|| Zipf::new(count.max(1)));
@@ -57,12 +57,12 @@ impl Keys {
     }
 
     /// The number of a key, drawn.
-    pub fn draw(&self, rng: &Rng) -> u32 {
+    pub fn sample(&self, rng: &Rng) -> u32 {
         let count = u64::from(self.count);
         let number = match &self.zipf {
             None => rng.below(count),
             // Without the hash, the hot keys would be neighbours, and in one shard if shards were ranges.
-            Some(zipf) => Rng::new(u64::from(zipf.rank(unit(rng)))).next_u64() % count,
+            Some(zipf) => Rng::new(u64::from(zipf.rank(random_unit(rng)))).next_u64() % count,
         };
         u32::try_from(number).expect("below a count that fits")
     }
@@ -91,7 +91,7 @@ impl Keys {
 }
 
 /// A number from 0 up to but without 1.
-fn unit(rng: &Rng) -> f64 {
+fn random_unit(rng: &Rng) -> f64 {
     // 53 bits: what a double holds exactly.
     (rng.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
 }
@@ -103,7 +103,7 @@ struct Zipf {
     alpha: f64,
     zeta: f64,
     eta: f64,
-    second: f64,
+    second_rank_threshold: f64,
 }
 
 /// How steep; YCSB's constant.
@@ -121,17 +121,17 @@ impl Zipf {
             alpha: 1.0 / (1.0 - THETA),
             zeta,
             eta,
-            second: 1.0 + 0.5_f64.powf(THETA),
+            second_rank_threshold: 1.0 + 0.5_f64.powf(THETA),
         }
     }
 
     /// The rank at this point of the cumulated distribution: 0 is the most frequent.
     fn rank(&self, unit: f64) -> u32 {
-        let at = unit * self.zeta;
-        if at < 1.0 || self.count < 2.0 {
+        let scaled = unit * self.zeta;
+        if scaled < 1.0 || self.count < 2.0 {
             return 0;
         }
-        if at < self.second || self.count < 3.0 {
+        if scaled < self.second_rank_threshold || self.count < 3.0 {
             return 1;
         }
         let rank = self.count * (self.eta * unit - self.eta + 1.0).powf(self.alpha);
@@ -145,13 +145,13 @@ fn zeta_exact(count: u32) -> f64 {
 }
 
 fn zeta(count: u32) -> f64 {
-    let known = zeta_exact(count.min(TERMS_MAX));
+    let exact_sum = zeta_exact(count.min(TERMS_MAX));
     if count <= TERMS_MAX {
-        return known;
+        return exact_sum;
     }
     // The integral from the middle between two terms to the middle after the last one.
     let power = |x: f64| (x + 0.5).powf(1.0 - THETA) / (1.0 - THETA);
-    known + power(f64::from(count)) - power(f64::from(TERMS_MAX))
+    exact_sum + power(f64::from(count)) - power(f64::from(TERMS_MAX))
 }
 
 #[cfg(test)]
@@ -159,47 +159,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_sort_as_numbers_and_read_back() {
-        let keys = Keys::new("bench:", 1000, Distribution::Uniform);
+    fn key_names_sort_numerically_and_round_trip() {
+        let keys = KeySpace::new("bench:", 1000, Distribution::Uniform);
         assert!(keys.name(9) < keys.name(10) && keys.name(999) < keys.end() && keys.end() < keys.name(1001));
         assert_eq!(keys.number(&keys.name(u32::MAX)), Some(u32::MAX));
         assert_eq!(keys.number(b"other:0000000001"), None);
     }
 
     #[test]
-    fn uniform_draws_reach_every_key_about_as_often() {
-        let keys = Keys::new("", 10, Distribution::Uniform);
+    fn uniform_samples_are_evenly_distributed() {
+        let keys = KeySpace::new("", 10, Distribution::Uniform);
         let (rng, mut counts) = (Rng::new(1), [0_u32; 10]);
-        (0..10_000).for_each(|_| counts[keys.draw(&rng) as usize] += 1);
+        (0..10_000).for_each(|_| counts[keys.sample(&rng) as usize] += 1);
         assert!(counts.iter().all(|count| (850..1150).contains(count)), "{counts:?}");
     }
 
     #[test]
-    fn zipfian_ranks_are_as_frequent_as_the_law_says() {
+    fn zipfian_rank_frequencies_follow_zipfs_law() {
         let (zipf, rng, mut counts) = (Zipf::new(1000), Rng::new(1), vec![0_u32; 1000]);
         let draws = 1_000_000;
-        (0..draws).for_each(|_| counts[zipf.rank(unit(&rng)) as usize] += 1);
+        (0..draws).for_each(|_| counts[zipf.rank(random_unit(&rng)) as usize] += 1);
         let zeta = zeta_exact(1000);
         // The first two are exact in this method; later ones approximate, better from some ranks on.
-        for (rank, slack) in [(0, 0.02), (1, 0.03), (9, 0.25), (99, 0.25)] {
-            let wanted = f64::from(draws) * f64::from(rank + 1_u32).powf(-THETA) / zeta;
-            let found = f64::from(counts[rank as usize]);
-            assert!((found / wanted - 1.0).abs() < slack, "rank {rank}: {found} instead of {wanted}");
+        for (rank, tolerance) in [(0, 0.02), (1, 0.03), (9, 0.25), (99, 0.25)] {
+            let expected = f64::from(draws) * f64::from(rank + 1_u32).powf(-THETA) / zeta;
+            let actual = f64::from(counts[rank as usize]);
+            assert!(
+                (actual / expected - 1.0).abs() < tolerance,
+                "rank {rank}: {actual} instead of {expected}"
+            );
         }
     }
 
     #[test]
-    fn the_integral_continues_the_sum() {
+    fn zeta_approximation_matches_exact_sum() {
         let exact = zeta_exact(TERMS_MAX + 100_000);
         assert!((zeta(TERMS_MAX + 100_000) - exact).abs() < 1e-6);
     }
 
     #[test]
-    fn tiny_key_spaces_stay_in_their_bounds() {
+    fn zipfian_samples_stay_in_range_for_tiny_key_spaces() {
         for count in 1..5 {
-            let keys = Keys::new("", count, Distribution::Zipfian);
+            let keys = KeySpace::new("", count, Distribution::Zipfian);
             let rng = Rng::new(7);
-            assert!((0..1000).all(|_| keys.draw(&rng) < count), "{count}");
+            assert!((0..1000).all(|_| keys.sample(&rng) < count), "{count}");
         }
     }
 }

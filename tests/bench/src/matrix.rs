@@ -1,10 +1,10 @@
 //! The shapes of load that Flotilla and its peers are compared under.
 
-use crate::compare::{Contender, Row, row};
+use crate::compare::{BenchTarget, ComparisonRow, compare_targets};
 use crate::error::BenchError;
 use crate::op::Op;
-use crate::plan::Plan;
-use crate::run::Voice;
+use crate::plan::BenchPlan;
+use crate::run::ProgressCallback;
 
 /// So many clients share a connection, unless each has its own: one HTTP/2 connection for hundreds of clients would be the
 /// bottleneck of some peers.
@@ -12,7 +12,7 @@ const CLIENTS_PER_CONNECTION: usize = 16;
 
 /// One shape of load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Cell {
+pub struct MatrixCell {
     /// What clients do.
     pub op: Op,
     /// How many.
@@ -25,7 +25,7 @@ pub struct Cell {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Matrix {
     /// In the order in which they are measured.
-    pub cells: Vec<Cell>,
+    pub cells: Vec<MatrixCell>,
 }
 
 impl Matrix {
@@ -33,10 +33,11 @@ impl Matrix {
     pub fn new(ops: &[Op], clients: &[usize]) -> Self {
         let mut cells = Vec::new();
         for &op in ops {
-            let shared = |&clients: &usize| Cell { op, clients, connections: Self::connections(clients) };
+            let shared =
+                |&clients: &usize| MatrixCell { op, clients, connections: Self::connections(clients) };
             cells.extend(clients.iter().map(shared));
-            let own = clients.iter().copied().filter(|clients| (2..100).contains(clients)).max();
-            cells.extend(own.map(|clients| Cell { op, clients, connections: clients }));
+            let dedicated = clients.iter().copied().filter(|clients| (2..100).contains(clients)).max();
+            cells.extend(dedicated.map(|clients| MatrixCell { op, clients, connections: clients }));
         }
         Self { cells }
     }
@@ -49,18 +50,18 @@ impl Matrix {
     /// Measures all cells.
     pub async fn run(
         &self,
-        contenders: &mut [Contender],
-        plan: &Plan,
+        targets: &mut [BenchTarget],
+        plan: &BenchPlan,
         rounds: usize,
-        voice: Voice<'_>,
-        each: &mut dyn FnMut(&Row),
-    ) -> Result<Vec<Row>, BenchError> {
+        on_progress: ProgressCallback<'_>,
+        on_row: &mut dyn FnMut(&ComparisonRow),
+    ) -> Result<Vec<ComparisonRow>, BenchError> {
         let mut rows = Vec::with_capacity(self.cells.len());
-        for Cell { op, clients, connections } in self.cells.iter().copied() {
-            let plan = Plan { op, clients, connections, ..plan.clone() };
-            let done = row(contenders, &plan, rounds, voice).await?;
-            each(&done);
-            rows.push(done);
+        for MatrixCell { op, clients, connections } in self.cells.iter().copied() {
+            let plan = BenchPlan { op, clients, connections, ..plan.clone() };
+            let result = compare_targets(targets, &plan, rounds, on_progress).await?;
+            on_row(&result);
+            rows.push(result);
         }
         Ok(rows)
     }
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_are_shared_and_once_not() {
+    fn matrix_shares_connections_except_in_one_cell() {
         let matrix = Matrix::new(&[Op::Put], &[1, 16, 64, 256]);
         let shapes: Vec<_> = matrix.cells.iter().map(|cell| (cell.clients, cell.connections)).collect();
         assert_eq!(shapes, [(1, 1), (16, 1), (64, 4), (256, 16), (64, 64)]);

@@ -36,7 +36,7 @@ impl Op {
     }
 
     /// Whether the keys must be there before it begins.
-    pub fn reads(self) -> bool {
+    pub fn needs_existing_keys(self) -> bool {
         matches!(self, Self::Get | Self::Mixed | Self::Scan)
     }
 }

@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 
-use crate::plan::Pace;
+use crate::plan::LoadMode;
 
 /// The kernel wakes a thread no more exactly than that.
-const NAP_MIN: Duration = Duration::from_micros(100);
+const SLEEP_MIN: Duration = Duration::from_micros(100);
 /// A schedule that was stopped is noticed so soon.
-const NAP_MAX: Duration = Duration::from_millis(20);
+const SLEEP_MAX: Duration = Duration::from_millis(20);
 /// So many operations may become due at once: the rest follows when the thread looks again.
-const DUE_MAX: u64 = 100_000;
+const ISSUE_BATCH_MAX: u64 = 100_000;
 
 /// Hands out the moments at which operations should be sent.
 #[derive(Clone, Debug)]
@@ -41,14 +41,14 @@ struct Schedule {
 
 impl Pacer {
     /// From `start` to `end`.
-    pub fn new(pace: Pace, start: Instant, end: Instant) -> Self {
-        let Pace::Open(rate) = pace else { return Self { end, schedule: None } };
+    pub fn new(load_mode: LoadMode, start: Instant, end: Instant) -> Self {
+        let LoadMode::OpenLoop(rate) = load_mode else { return Self { end, schedule: None } };
         let (issued, taken) = (AtomicU64::new(0), AtomicU64::new(0));
         let (due, stopped) = (Semaphore::new(0), AtomicBool::new(false));
         let schedule = Arc::new(Schedule { start, rate, due, issued, taken, stopped });
-        let issuing = schedule.clone();
+        let issuer = schedule.clone();
         // A thread, since the runtime's timers are exact to a millisecond only. It ends with the run.
-        thread::spawn(move || issuing.issue(end));
+        thread::spawn(move || issuer.issue(end));
         Self { end, schedule: Some(schedule) }
     }
 
@@ -60,18 +60,18 @@ impl Pacer {
         };
         schedule.due.acquire().await.ok()?.forget();
         let number = schedule.taken.fetch_add(1, Ordering::Relaxed);
-        Some(schedule.at(number))
+        Some(schedule.due_time(number))
     }
 
     /// Leaves out what was due before this moment and not sent yet: a backlog of the warm-up is not to be measured.
-    pub fn forgive(&self, before: Instant) {
+    pub fn skip_backlog(&self, before: Instant) {
         let Some(schedule) = &self.schedule else { return };
         let due =
             (before.saturating_duration_since(schedule.start).as_secs_f64() * schedule.rate).ceil() as u64;
-        let late = due.saturating_sub(schedule.taken.load(Ordering::Relaxed));
+        let backlog = due.saturating_sub(schedule.taken.load(Ordering::Relaxed));
         // What a client has taken meanwhile is not there to be forgotten.
-        let forgotten = schedule.due.forget_permits(usize::try_from(late).unwrap_or(usize::MAX));
-        schedule.taken.fetch_add(forgotten as u64, Ordering::Relaxed);
+        let skipped = schedule.due.forget_permits(usize::try_from(backlog).unwrap_or(usize::MAX));
+        schedule.taken.fetch_add(skipped as u64, Ordering::Relaxed);
     }
 
     /// Ends a schedule before its time.
@@ -83,15 +83,15 @@ impl Pacer {
     }
 
     /// When the operations should have been sent that were due in the run, and for which no client was free.
-    pub fn left(&self) -> Vec<Instant> {
+    pub fn unstarted(&self) -> Vec<Instant> {
         let Some(schedule) = &self.schedule else { return Vec::new() };
         let numbers = schedule.taken.load(Ordering::Relaxed)..schedule.issued.load(Ordering::Relaxed);
-        numbers.map(|number| schedule.at(number)).collect()
+        numbers.map(|number| schedule.due_time(number)).collect()
     }
 }
 
 impl Schedule {
-    fn at(&self, number: u64) -> Instant {
+    fn due_time(&self, number: u64) -> Instant {
         self.start + Duration::from_secs_f64(number as f64 / self.rate)
     }
 
@@ -102,15 +102,15 @@ impl Schedule {
             let elapsed = now.min(end).saturating_duration_since(self.start).as_secs_f64();
             let due = (elapsed * self.rate).ceil() as u64;
             let issued = self.issued.load(Ordering::Relaxed);
-            let more = due.saturating_sub(issued).min(DUE_MAX);
-            self.issued.store(issued + more, Ordering::Relaxed);
-            self.due.add_permits(usize::try_from(more).unwrap_or(0));
-            if now >= end && issued + more >= due {
+            let newly_due = due.saturating_sub(issued).min(ISSUE_BATCH_MAX);
+            self.issued.store(issued + newly_due, Ordering::Relaxed);
+            self.due.add_permits(usize::try_from(newly_due).unwrap_or(0));
+            if now >= end && issued + newly_due >= due {
                 self.due.close();
                 return;
             }
-            let next = self.at(issued + more).min(end);
-            thread::sleep(next.saturating_duration_since(Instant::now()).clamp(NAP_MIN, NAP_MAX));
+            let next = self.due_time(issued + newly_due).min(end);
+            thread::sleep(next.saturating_duration_since(Instant::now()).clamp(SLEEP_MIN, SLEEP_MAX));
         }
     }
 }
@@ -120,18 +120,18 @@ mod tests {
     use super::*;
 
     /// Waits until the schedule's thread has done something.
-    fn wait(pacer: &Pacer, done: impl Fn(&Schedule) -> bool) {
+    fn wait(pacer: &Pacer, is_done: impl Fn(&Schedule) -> bool) {
         let schedule = pacer.schedule.as_ref().unwrap();
-        while !done(schedule) {
+        while !is_done(schedule) {
             thread::sleep(Duration::from_millis(1));
         }
     }
 
     #[tokio::test]
-    async fn a_schedule_is_kept_and_goes_on_while_nobody_is_free() {
+    async fn open_loop_schedule_advances_while_clients_are_busy() {
         let start = Instant::now();
         let end = start + Duration::from_millis(100);
-        let pacer = Pacer::new(Pace::Open(1000.0), start, end);
+        let pacer = Pacer::new(LoadMode::OpenLoop(1000.0), start, end);
         let first = pacer.next().await.unwrap();
         assert_eq!(first, start);
         // Nobody is free for a while: what was due meanwhile keeps its time.
@@ -140,28 +140,28 @@ mod tests {
         assert_eq!(second, start + Duration::from_millis(1));
         wait(&pacer, |schedule| schedule.due.is_closed());
         assert!(pacer.next().await.is_none(), "the run is over");
-        assert_eq!(pacer.left().len(), 98);
+        assert_eq!(pacer.unstarted().len(), 98);
     }
 
     #[tokio::test]
-    async fn a_backlog_can_be_forgiven() {
+    async fn skip_backlog_drops_overdue_operations() {
         let start = Instant::now();
-        let pacer = Pacer::new(Pace::Open(1000.0), start, start + Duration::from_millis(100));
+        let pacer = Pacer::new(LoadMode::OpenLoop(1000.0), start, start + Duration::from_millis(100));
         wait(&pacer, |schedule| schedule.issued.load(Ordering::Relaxed) >= 50);
-        pacer.forgive(start + Duration::from_millis(40));
+        pacer.skip_backlog(start + Duration::from_millis(40));
         assert_eq!(pacer.next().await, Some(start + Duration::from_millis(40)));
         // Nothing is late any more.
-        pacer.forgive(start + Duration::from_millis(40));
+        pacer.skip_backlog(start + Duration::from_millis(40));
         assert_eq!(pacer.next().await, Some(start + Duration::from_millis(41)));
     }
 
     #[tokio::test]
-    async fn without_a_rate_operations_are_sent_at_once_until_the_end() {
+    async fn closed_loop_sends_immediately_until_the_end() {
         let now = Instant::now();
-        let pacer = Pacer::new(Pace::Closed, now, now + Duration::from_millis(20));
+        let pacer = Pacer::new(LoadMode::ClosedLoop, now, now + Duration::from_millis(20));
         assert!(pacer.next().await.unwrap() >= now);
         thread::sleep(Duration::from_millis(25));
         assert!(pacer.next().await.is_none());
-        assert!(pacer.left().is_empty());
+        assert!(pacer.unstarted().is_empty());
     }
 }

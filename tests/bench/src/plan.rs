@@ -21,16 +21,16 @@ const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// When clients send.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Pace {
+pub enum LoadMode {
     /// Each client sends its next operation when the one before has ended: how much can be done.
-    Closed,
+    ClosedLoop,
     /// So many operations a second, on a schedule made beforehand, whatever the answers take: how long users wait at this load.
-    Open(f64),
+    OpenLoop(f64),
 }
 
 /// What to measure.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct BenchPlan {
     /// What clients do.
     pub op: Op,
     /// How many do it at the same time.
@@ -48,7 +48,7 @@ pub struct Plan {
     /// How many rows one [`Op::Scan`] reads.
     pub scan_rows: usize,
     /// When clients send.
-    pub pace: Pace,
+    pub load_mode: LoadMode,
     /// For how long it is measured.
     pub duration: Duration,
     /// For how long it runs before it is measured.
@@ -56,14 +56,14 @@ pub struct Plan {
     /// What keys begin with.
     pub prefix: String,
     /// On how many keys every write is checked to be there; 0: on none.
-    pub watched: u32,
+    pub watched_keys: u32,
     /// Whether an earlier run left the keys that reads need.
     pub filled: bool,
     /// What is drawn is drawn from this.
     pub seed: u64,
 }
 
-impl Default for Plan {
+impl Default for BenchPlan {
     fn default() -> Self {
         Self {
             op: Op::Put,
@@ -74,59 +74,61 @@ impl Default for Plan {
             value_bytes: 256,
             reads_percent: 50,
             scan_rows: 100,
-            pace: Pace::Closed,
+            load_mode: LoadMode::ClosedLoop,
             duration: Duration::from_secs(10),
             warm_up: Duration::from_secs(2),
             prefix: "bench:".to_owned(),
-            watched: 500,
+            watched_keys: 500,
             filled: false,
             seed: 1,
         }
     }
 }
 
-impl Plan {
+impl BenchPlan {
     /// Says what makes no sense: the thing, its limit, the next step.
-    pub fn check(&self, target: Target) -> Result<(), BenchError> {
-        within("--clients", self.clients, 1, CLIENTS_MAX)?;
-        within("--connections", self.connections, 1, self.clients).map_err(|error| {
-            BenchError::Plan(format!(
+    pub fn validate(&self, target: Target) -> Result<(), BenchError> {
+        check_range("--clients", self.clients, 1, CLIENTS_MAX)?;
+        check_range("--connections", self.connections, 1, self.clients).map_err(|error| {
+            BenchError::InvalidPlan(format!(
                 "{error}: a connection needs a client that uses it, so ask for as many clients"
             ))
         })?;
-        within("--keys", self.keys as usize, 1, u32::MAX as usize)?;
-        within("--value-size", self.value_bytes, VALUE_BYTES_MIN, VALUE_BYTES_MAX)?;
-        within("--reads", self.reads_percent as usize, 0, 100)?;
-        within("--scan-rows", self.scan_rows, 1, SCAN_ROWS_MAX)?;
-        self.check_times()?;
-        match target.why_not(self.op) {
-            Some(why) => Err(BenchError::Plan(why.to_owned())),
+        check_range("--keys", self.keys as usize, 1, u32::MAX as usize)?;
+        check_range("--value-size", self.value_bytes, VALUE_BYTES_MIN, VALUE_BYTES_MAX)?;
+        check_range("--reads", self.reads_percent as usize, 0, 100)?;
+        check_range("--scan-rows", self.scan_rows, 1, SCAN_ROWS_MAX)?;
+        self.validate_timing()?;
+        match target.unsupported_reason(self.op) {
+            Some(reason) => Err(BenchError::InvalidPlan(reason.to_owned())),
             None => Ok(()),
         }
     }
 
-    fn check_times(&self) -> Result<(), BenchError> {
-        let refuse = |words: String| Err(BenchError::Plan(words));
+    fn validate_timing(&self) -> Result<(), BenchError> {
+        let invalid = |message: String| Err(BenchError::InvalidPlan(message));
         if self.duration.is_zero() || self.duration > DURATION_MAX {
-            return refuse(format!("--duration is {:?}: from 1 ms to 7 days, e.g. 10s", self.duration));
+            return invalid(format!("--duration is {:?}: from 1 ms to 7 days, e.g. 10s", self.duration));
         }
         if self.warm_up > DURATION_MAX {
-            return refuse(format!("--warm-up is {:?}: up to 7 days, e.g. 2s", self.warm_up));
+            return invalid(format!("--warm-up is {:?}: up to 7 days, e.g. 2s", self.warm_up));
         }
-        match self.pace {
-            Pace::Open(rate) if !(rate.is_finite() && rate > 0.0 && rate <= RATE_MAX) => refuse(format!(
-                "--rate is {rate}: above 0 and up to {RATE_MAX} operations a second; leave it out for as many as can be done"
-            )),
+        match self.load_mode {
+            LoadMode::OpenLoop(rate) if !(rate.is_finite() && rate > 0.0 && rate <= RATE_MAX) => {
+                invalid(format!(
+                    "--rate is {rate}: above 0 and up to {RATE_MAX} operations a second; leave it out for as many as can be done"
+                ))
+            }
             _ => Ok(()),
         }
     }
 }
 
-fn within(flag: &str, value: usize, min: usize, max: usize) -> Result<(), BenchError> {
+fn check_range(flag: &str, value: usize, min: usize, max: usize) -> Result<(), BenchError> {
     if (min..=max).contains(&value) {
         return Ok(());
     }
-    Err(BenchError::Plan(format!("{flag} {value} is out of range: from {min} to {max}")))
+    Err(BenchError::InvalidPlan(format!("{flag} {value} is out of range: from {min} to {max}")))
 }
 
 #[cfg(test)]
@@ -134,27 +136,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nonsense_is_refused_with_the_limit() {
-        let good = Plan::default;
-        assert!(good().check(Target::Flotilla).is_ok());
-        let bad = [
-            Plan { clients: 0, ..good() },
-            Plan { clients: CLIENTS_MAX + 1, ..good() },
-            Plan { connections: 17, ..good() },
-            Plan { keys: 0, ..good() },
-            Plan { value_bytes: 15, ..good() },
-            Plan { value_bytes: VALUE_BYTES_MAX + 1, ..good() },
-            Plan { reads_percent: 101, ..good() },
-            Plan { scan_rows: 0, ..good() },
-            Plan { pace: Pace::Open(f64::NAN), ..good() },
-            Plan { pace: Pace::Open(0.0), ..good() },
-            Plan { duration: Duration::ZERO, ..good() },
+    fn invalid_plans_are_rejected_naming_the_flag() {
+        let valid = BenchPlan::default;
+        assert!(valid().validate(Target::Flotilla).is_ok());
+        let invalid_plans = [
+            BenchPlan { clients: 0, ..valid() },
+            BenchPlan { clients: CLIENTS_MAX + 1, ..valid() },
+            BenchPlan { connections: 17, ..valid() },
+            BenchPlan { keys: 0, ..valid() },
+            BenchPlan { value_bytes: 15, ..valid() },
+            BenchPlan { value_bytes: VALUE_BYTES_MAX + 1, ..valid() },
+            BenchPlan { reads_percent: 101, ..valid() },
+            BenchPlan { scan_rows: 0, ..valid() },
+            BenchPlan { load_mode: LoadMode::OpenLoop(f64::NAN), ..valid() },
+            BenchPlan { load_mode: LoadMode::OpenLoop(0.0), ..valid() },
+            BenchPlan { duration: Duration::ZERO, ..valid() },
         ];
-        for plan in bad {
-            let error = plan.check(Target::Flotilla).unwrap_err().to_string();
+        for plan in invalid_plans {
+            let error = plan.validate(Target::Flotilla).unwrap_err().to_string();
             assert!(error.starts_with("--"), "{error}");
         }
-        assert!(Plan { op: Op::Append, ..good() }.check(Target::Etcd).is_err());
-        assert!(Plan { op: Op::Scan, ..good() }.check(Target::Redis).is_err());
+        assert!(BenchPlan { op: Op::Append, ..valid() }.validate(Target::Etcd).is_err());
+        assert!(BenchPlan { op: Op::Scan, ..valid() }.validate(Target::Redis).is_err());
     }
 }

@@ -2,34 +2,34 @@
 
 use std::fmt::Write;
 
-use crate::compare::Row;
+use crate::compare::ComparisonRow;
 use crate::op::Op;
-use crate::report::Report;
+use crate::report::BenchReport;
 use crate::target::Target;
 
 /// The size of one panel with its labels, and of the plotted part in it.
-const PANEL: (f64, f64) = (430.0, 300.0);
-const PLOT: (f64, f64) = (330.0, 210.0);
+const PANEL_SIZE: (f64, f64) = (430.0, 300.0);
+const PLOT_SIZE: (f64, f64) = (330.0, 210.0);
 const MARGIN: (f64, f64) = (70.0, 40.0);
 
 /// A figure of a report, and its title.
-type Figure = (&'static str, fn(&Report) -> f64);
+type Metric = (&'static str, fn(&BenchReport) -> f64);
 
-const FIGURES: [Figure; 2] =
+const METRICS: [Metric; 2] =
     [("operations/s", |report| report.ops_per_s), ("p99, ms", |report| report.p99_us as f64 / 1e3)];
 
 /// One panel for each operation and figure, one line for each target. Both axes are logarithmic.
-pub fn plot(rows: &[Row]) -> String {
+pub fn plot(rows: &[ComparisonRow]) -> String {
     let ops: Vec<Op> = Op::ALL.into_iter().filter(|op| rows.iter().any(|row| row.op == *op)).collect();
-    let (width, height) = (PANEL.0 * ops.len() as f64, PANEL.1 * FIGURES.len() as f64 + 30.0);
+    let (width, height) = (PANEL_SIZE.0 * ops.len() as f64, PANEL_SIZE.1 * METRICS.len() as f64 + 30.0);
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" font-family=\"sans-serif\" \
          font-size=\"12\">\n<rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n"
     );
     for (column, op) in ops.iter().enumerate() {
-        for (line, figure) in FIGURES.iter().enumerate() {
-            let at = (PANEL.0 * column as f64, PANEL.1 * line as f64);
-            svg.push_str(&panel(rows, *op, *figure, at));
+        for (line, metric) in METRICS.iter().enumerate() {
+            let origin = (PANEL_SIZE.0 * column as f64, PANEL_SIZE.1 * line as f64);
+            svg.push_str(&panel(rows, *op, *metric, origin));
         }
     }
     svg.push_str(&legend(rows, height - 12.0));
@@ -41,45 +41,46 @@ pub fn plot(rows: &[Row]) -> String {
 type Series = (Target, Vec<(f64, f64)>);
 
 /// Shapes with a connection for each client are another question, and left out.
-fn series(rows: &[Row], op: Op, figure: fn(&Report) -> f64) -> Vec<Series> {
-    let own = |report: &Report| report.connections == report.clients && report.clients > 1;
+fn series(rows: &[ComparisonRow], op: Op, metric: fn(&BenchReport) -> f64) -> Vec<Series> {
+    let has_dedicated_connections =
+        |report: &BenchReport| report.connections == report.clients && report.clients > 1;
     let reports = rows.iter().filter(|row| row.op == op).flat_map(|row| &row.results);
-    let reports: Vec<&Report> = reports.filter(|report| !own(report)).collect();
-    let of = |target: Target| {
+    let reports: Vec<&BenchReport> = reports.filter(|report| !has_dedicated_connections(report)).collect();
+    let series_of = |target: Target| {
         let points = reports.iter().filter(|report| report.target == target);
-        (target, points.map(|report| (report.clients as f64, figure(report))).collect())
+        (target, points.map(|report| (report.clients as f64, metric(report))).collect())
     };
-    Target::ALL.into_iter().map(of).filter(|(_, points): &Series| !points.is_empty()).collect()
+    Target::ALL.into_iter().map(series_of).filter(|(_, points): &Series| !points.is_empty()).collect()
 }
 
-fn panel(rows: &[Row], op: Op, (title, figure): Figure, (left, top): (f64, f64)) -> String {
-    let all = series(rows, op, figure);
+fn panel(rows: &[ComparisonRow], op: Op, (title, metric): Metric, (left, top): (f64, f64)) -> String {
+    let all = series(rows, op, metric);
     let points = || all.iter().flat_map(|(_, points)| points.iter().copied());
-    let across = Axis::over(points().map(|point| point.0), 2.0, PLOT.0);
-    let up = Axis::over(points().map(|point| point.1), 10.0, PLOT.1);
+    let x_axis = LogAxis::covering(points().map(|point| point.0), 2.0, PLOT_SIZE.0);
+    let y_axis = LogAxis::covering(points().map(|point| point.1), 10.0, PLOT_SIZE.1);
     let mut svg = format!("<g transform=\"translate({:.0},{:.0})\">\n", left + MARGIN.0, top + MARGIN.1);
     let _ = writeln!(svg, "<text y=\"-14\" font-weight=\"bold\">{op}: {title}</text>");
     let clients = points().map(|point| point.0).collect::<Vec<_>>();
-    svg.push_str(&grid(&across, &up, &clients));
+    svg.push_str(&grid(&x_axis, &y_axis, &clients));
     for (target, points) in &all {
-        let place = |(x, y): &(f64, f64)| (across.at(*x), PLOT.1 - up.at(*y));
-        svg.push_str(&curve(*target, &points.iter().map(place).collect::<Vec<_>>()));
+        let to_pixels = |(x, y): &(f64, f64)| (x_axis.position(*x), PLOT_SIZE.1 - y_axis.position(*y));
+        svg.push_str(&curve(*target, &points.iter().map(to_pixels).collect::<Vec<_>>()));
     }
     svg.push_str("</g>\n");
     svg
 }
 
 /// A logarithmic axis.
-struct Axis {
+struct LogAxis {
     low: f64,
     high: f64,
     length: f64,
     base: f64,
 }
 
-impl Axis {
+impl LogAxis {
     /// From the power of `base` below the least of these values to that above the greatest.
-    fn over(values: impl Iterator<Item = f64>, base: f64, length: f64) -> Self {
+    fn covering(values: impl Iterator<Item = f64>, base: f64, length: f64) -> Self {
         let positive = values.filter(|value| *value > 0.0);
         let (low, high) =
             positive.fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(value), high.max(value)));
@@ -91,22 +92,22 @@ impl Axis {
         Self { low, high, length, base }
     }
 
-    fn at(&self, value: f64) -> f64 {
+    fn position(&self, value: f64) -> f64 {
         let power = value.max(f64::MIN_POSITIVE).ln() / self.base.ln();
         (power - self.low) / (self.high - self.low) * self.length
     }
 
-    fn powers(&self) -> Vec<f64> {
+    fn ticks(&self) -> Vec<f64> {
         let count = (self.high - self.low).round() as i32;
         (0..=count).map(|step| self.base.powf(self.low + f64::from(step))).collect()
     }
 }
 
-fn grid(across: &Axis, up: &Axis, clients: &[f64]) -> String {
+fn grid(x_axis: &LogAxis, y_axis: &LogAxis, clients: &[f64]) -> String {
     let mut svg = String::new();
-    let (width, height) = PLOT;
-    for value in up.powers() {
-        let y = height - up.at(value);
+    let (width, height) = PLOT_SIZE;
+    for value in y_axis.ticks() {
+        let y = height - y_axis.position(value);
         let _ = writeln!(svg, "<line x2=\"{width}\" y1=\"{y:.1}\" y2=\"{y:.1}\" stroke=\"#ddd\"/>");
         let label = if value >= 1.0 { format!("{value:.0}") } else { format!("{value}") };
         let _ = writeln!(svg, "<text x=\"-6\" y=\"{:.1}\" text-anchor=\"end\">{label}</text>", y + 4.0);
@@ -115,7 +116,7 @@ fn grid(across: &Axis, up: &Axis, clients: &[f64]) -> String {
     clients.sort_by(f64::total_cmp);
     clients.dedup();
     for value in clients {
-        let x = across.at(value);
+        let x = x_axis.position(value);
         let _ = writeln!(svg, "<line x1=\"{x:.1}\" x2=\"{x:.1}\" y2=\"{height}\" stroke=\"#eee\"/>");
         let _ = writeln!(
             svg,
@@ -141,12 +142,12 @@ fn curve(target: Target, points: &[(f64, f64)]) -> String {
     svg
 }
 
-fn legend(rows: &[Row], y: f64) -> String {
-    let there =
+fn legend(rows: &[ComparisonRow], y: f64) -> String {
+    let has_results =
         |target: &Target| rows.iter().flat_map(|row| &row.results).any(|report| report.target == *target);
     let mut svg = String::new();
-    for (at, target) in Target::ALL.into_iter().filter(there).enumerate() {
-        let x = MARGIN.0 + 120.0 * at as f64;
+    for (index, target) in Target::ALL.into_iter().filter(has_results).enumerate() {
+        let x = MARGIN.0 + 120.0 * index as f64;
         let _ =
             writeln!(svg, "<circle cx=\"{x}\" cy=\"{:.1}\" r=\"5\" fill=\"{}\"/>", y - 4.0, colour(target));
         let _ = writeln!(svg, "<text x=\"{}\" y=\"{y:.1}\">{target}</text>", x + 12.0);
@@ -168,30 +169,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_axis_holds_its_values() {
-        let axis = Axis::over([700.0, 90_000.0].into_iter(), 10.0, 200.0);
+    fn axis_covers_its_values() {
+        let axis = LogAxis::covering([700.0, 90_000.0].into_iter(), 10.0, 200.0);
         assert_eq!(
-            axis.powers().iter().map(|power| power.round()).collect::<Vec<_>>(),
+            axis.ticks().iter().map(|power| power.round()).collect::<Vec<_>>(),
             [100.0, 1e3, 1e4, 1e5]
         );
-        assert!(axis.at(100.0).abs() < 1e-6 && (axis.at(1e5) - 200.0).abs() < 1e-6);
-        let exact = Axis::over([1.0, 256.0].into_iter(), 2.0, 8.0);
-        assert!((exact.at(16.0) - 4.0).abs() < 1e-6);
-        assert_eq!(Axis::over([].into_iter(), 10.0, 1.0).powers().len(), 2);
+        assert!(axis.position(100.0).abs() < 1e-6 && (axis.position(1e5) - 200.0).abs() < 1e-6);
+        let exact = LogAxis::covering([1.0, 256.0].into_iter(), 2.0, 8.0);
+        assert!((exact.position(16.0) - 4.0).abs() < 1e-6);
+        assert_eq!(LogAxis::covering([].into_iter(), 10.0, 1.0).ticks().len(), 2);
     }
 
     #[test]
-    fn a_picture_has_a_line_for_each_target() {
-        let of = |clients, target, ops_per_s| Report {
+    fn plot_has_one_line_per_target() {
+        let report_of = |clients, target, ops_per_s| BenchReport {
             clients,
             op: Op::Put,
             ..crate::report::tests::report(target, ops_per_s)
         };
-        let row = |clients: usize| Row {
+        let row = |clients: usize| ComparisonRow {
             op: Op::Put,
             clients,
             connections: 1,
-            results: vec![of(clients, Target::Flotilla, 2000.0), of(clients, Target::Etcd, 1000.0)],
+            results: vec![
+                report_of(clients, Target::Flotilla, 2000.0),
+                report_of(clients, Target::Etcd, 1000.0),
+            ],
             ratios: Vec::new(),
             runs: Vec::new(),
         };

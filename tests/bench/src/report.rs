@@ -6,13 +6,13 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use crate::op::Op;
-use crate::plan::{Pace, Plan};
-use crate::servers::Usage;
+use crate::plan::{BenchPlan, LoadMode};
+use crate::processes::ResourceUsage;
 use crate::target::Target;
 
 /// What a run found. The first ten fields are what scripts lean on.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Report {
+pub struct BenchReport {
     /// Who was measured.
     pub target: Target,
     /// What clients did.
@@ -58,7 +58,7 @@ pub struct Report {
     /// How many of them were wrong.
     pub violations: u64,
     /// The first of these, in words.
-    pub complaints: Vec<String>,
+    pub first_violations: Vec<String>,
     /// What the first failed operation said.
     pub first_error: Option<String>,
     /// Processor time of this process for one operation.
@@ -73,11 +73,11 @@ pub struct Report {
 
 /// What was collected while a run was measured.
 #[derive(Clone, Debug)]
-pub struct Collected {
+pub struct RawResults {
     /// Every latency, in microseconds, those of unstarted operations included.
-    pub times: Histogram<u64>,
+    pub latencies: Histogram<u64>,
     /// Acknowledgements in each second.
-    pub each_second: Vec<u64>,
+    pub ops_by_second: Vec<u64>,
     /// How many operations were never started.
     pub unstarted: u64,
     /// How many failed.
@@ -87,25 +87,25 @@ pub struct Collected {
     /// The longest time without an acknowledgement.
     pub longest_gap: Duration,
     /// From the begin of measuring to the last acknowledgement.
-    pub length: Duration,
+    pub elapsed: Duration,
     /// What this process used meanwhile.
-    pub client: (Usage, Usage),
+    pub client_usage: (ResourceUsage, ResourceUsage),
     /// What the servers used meanwhile, if they are known.
-    pub servers: Option<(Usage, Usage)>,
+    pub server_usage: Option<(ResourceUsage, ResourceUsage)>,
     /// How many things were checked, how many were wrong, and the first of those.
     pub checks: (u64, u64, Vec<String>),
 }
 
-impl Report {
+impl BenchReport {
     /// Counts together what was collected.
-    pub fn new(target: Target, plan: &Plan, collected: Collected) -> Self {
-        let Collected { times, unstarted, length, .. } = &collected;
-        let ops = times.len().saturating_sub(*unstarted);
+    pub fn new(target: Target, plan: &BenchPlan, raw: RawResults) -> Self {
+        let RawResults { latencies, unstarted, elapsed, .. } = &raw;
+        let ops = latencies.len().saturating_sub(*unstarted);
         let per_op = |amount: f64| amount / ops.max(1) as f64;
-        let cpu = |(before, after): (Usage, Usage)| {
+        let cpu = |(before, after): (ResourceUsage, ResourceUsage)| {
             per_op(after.cpu.saturating_sub(before.cpu).as_secs_f64() * 1e6)
         };
-        let written = |(before, after): (Usage, Usage)| {
+        let written = |(before, after): (ResourceUsage, ResourceUsage)| {
             per_op(after.written_bytes.saturating_sub(before.written_bytes) as f64)
         };
         Self {
@@ -113,42 +113,42 @@ impl Report {
             op: plan.op,
             clients: plan.clients,
             ops,
-            errors: collected.errors,
-            seconds: length.as_secs_f64(),
-            ops_per_s: ops as f64 / length.as_secs_f64().max(f64::MIN_POSITIVE),
-            p50_us: times.value_at_quantile(0.5),
-            p99_us: times.value_at_quantile(0.99),
-            max_us: times.max(),
-            p999_us: times.value_at_quantile(0.999),
-            mean_us: times.mean(),
+            errors: raw.errors,
+            seconds: elapsed.as_secs_f64(),
+            ops_per_s: ops as f64 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE),
+            p50_us: latencies.value_at_quantile(0.5),
+            p99_us: latencies.value_at_quantile(0.99),
+            max_us: latencies.max(),
+            p999_us: latencies.value_at_quantile(0.999),
+            mean_us: latencies.mean(),
             connections: plan.connections,
             keys: plan.keys,
             distribution: plan.distribution.to_string(),
             value_bytes: plan.value_bytes,
-            rate: match plan.pace {
-                Pace::Closed => None,
-                Pace::Open(rate) => Some(rate),
+            rate: match plan.load_mode {
+                LoadMode::ClosedLoop => None,
+                LoadMode::OpenLoop(rate) => Some(rate),
             },
             unstarted: *unstarted,
-            longest_gap_ms: collected.longest_gap.as_secs_f64() * 1e3,
-            steadiness: steadiness(&collected.each_second),
-            checks: collected.checks.0,
-            violations: collected.checks.1,
-            complaints: collected.checks.2,
-            first_error: collected.first_error,
-            client_cpu_us_per_op: cpu(collected.client),
-            server_cpu_us_per_op: collected.servers.map(cpu),
-            server_resident_bytes: collected.servers.map(|(_, after)| after.resident_bytes),
-            server_written_bytes_per_op: collected.servers.map(written),
+            longest_gap_ms: raw.longest_gap.as_secs_f64() * 1e3,
+            steadiness: steadiness(&raw.ops_by_second),
+            checks: raw.checks.0,
+            violations: raw.checks.1,
+            first_violations: raw.checks.2,
+            first_error: raw.first_error,
+            client_cpu_us_per_op: cpu(raw.client_usage),
+            server_cpu_us_per_op: raw.server_usage.map(cpu),
+            server_resident_bytes: raw.server_usage.map(|(_, after)| after.resident_bytes),
+            server_written_bytes_per_op: raw.server_usage.map(written),
         }
     }
 }
 
 /// The last third by the first third; 1 for a run too short to tell.
-fn steadiness(each_second: &[u64]) -> f64 {
-    let third = each_second.len() / 3;
-    let first: u64 = each_second[..third].iter().sum();
-    let last: u64 = each_second[each_second.len() - third..].iter().sum();
+fn steadiness(ops_by_second: &[u64]) -> f64 {
+    let third = ops_by_second.len() / 3;
+    let first: u64 = ops_by_second[..third].iter().sum();
+    let last: u64 = ops_by_second[ops_by_second.len() - third..].iter().sum();
     if first == 0 { 1.0 } else { last as f64 / first as f64 }
 }
 
@@ -158,26 +158,26 @@ pub mod tests {
     use crate::stats::histogram;
 
     /// A report with this throughput, and latencies that go with it.
-    pub fn report(target: Target, ops_per_s: f64) -> Report {
-        let mut times = histogram();
-        times.record_n((1e6 / ops_per_s) as u64, ops_per_s as u64).unwrap();
-        let collected = Collected {
-            times,
-            each_second: Vec::new(),
+    pub fn report(target: Target, ops_per_s: f64) -> BenchReport {
+        let mut latencies = histogram();
+        latencies.record_n((1e6 / ops_per_s) as u64, ops_per_s as u64).unwrap();
+        let raw = RawResults {
+            latencies,
+            ops_by_second: Vec::new(),
             unstarted: 0,
             errors: 0,
             first_error: None,
             longest_gap: Duration::ZERO,
-            length: Duration::from_secs(1),
-            client: Default::default(),
-            servers: None,
+            elapsed: Duration::from_secs(1),
+            client_usage: Default::default(),
+            server_usage: None,
             checks: (1, 0, Vec::new()),
         };
-        Report::new(target, &Plan::default(), collected)
+        BenchReport::new(target, &BenchPlan::default(), raw)
     }
 
     #[test]
-    fn a_store_that_slows_down_is_seen() {
+    fn steadiness_detects_a_slowdown() {
         assert!((steadiness(&[90, 100, 110, 70, 60, 50, 30, 30, 30]) - 0.3).abs() < 1e-9);
         assert!((steadiness(&[5, 0]) - 1.0).abs() < 1e-9);
     }

@@ -7,59 +7,59 @@ use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 
 /// Latencies are kept from a microsecond to two minutes, to three digits.
-const MICROS_MAX: u64 = 120_000_000;
-const DIGITS: u8 = 3;
+const LATENCY_MICROS_MAX: u64 = 120_000_000;
+const SIGNIFICANT_DIGITS: u8 = 3;
 /// Several parts, so that clients on different cores do not wait for each other.
-const PARTS: usize = 8;
+const STRIPES: usize = 8;
 /// The first error tells the most.
 const ERROR_CHARS_MAX: usize = 300;
 
 /// A gap of more nanoseconds is counted. How many there are says more than the longest, which is a matter of luck.
-const LONG_GAP: u64 = 15_000_000;
+const LONG_GAP_NS: u64 = 15_000_000;
 
 /// An empty histogram of microseconds.
 pub fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, MICROS_MAX, DIGITS).expect("these bounds are valid")
+    Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, SIGNIFICANT_DIGITS).expect("these bounds are valid")
 }
 
 /// Collects what clients report. Times are nanoseconds since the run began.
 #[derive(Debug)]
-pub struct Tally {
-    parts: Vec<Mutex<Histogram<u64>>>,
+pub struct LatencyRecorder {
+    stripes: Vec<Mutex<Histogram<u64>>>,
     errors: AtomicU64,
     first_error: Mutex<Option<String>>,
     /// When an operation was last acknowledged.
-    last: AtomicU64,
+    last_ack_ns: AtomicU64,
     longest_gap: AtomicU64,
     long_gaps: AtomicU64,
 }
 
-impl Tally {
+impl LatencyRecorder {
     /// Nothing yet; gaps are counted from `start`.
     pub fn new(start: u64) -> Self {
         Self {
-            parts: (0..PARTS).map(|_| Mutex::new(histogram())).collect(),
+            stripes: (0..STRIPES).map(|_| Mutex::new(histogram())).collect(),
             errors: AtomicU64::new(0),
             first_error: Mutex::new(None),
-            last: AtomicU64::new(start),
+            last_ack_ns: AtomicU64::new(start),
             longest_gap: AtomicU64::new(0),
             long_gaps: AtomicU64::new(0),
         }
     }
 
     /// An operation of this client was acknowledged at `now`, so long after it should have been sent.
-    pub fn done(&self, client: usize, took: Duration, now: u64) {
-        self.parts[client % PARTS].lock().saturating_record(micros(took));
-        self.gap_until(now);
+    pub fn record_success(&self, client: usize, latency: Duration, now: u64) {
+        self.stripes[client % STRIPES].lock().saturating_record(micros(latency));
+        self.record_gap_until(now);
     }
 
     /// It has lasted so long and is not done yet.
-    pub fn at_least(&self, took: Duration) {
-        self.parts[0].lock().saturating_record(micros(took));
+    pub fn record_incomplete(&self, latency: Duration) {
+        self.stripes[0].lock().saturating_record(micros(latency));
     }
 
     /// An operation failed.
-    pub fn failed(&self, message: &str) {
+    pub fn record_failure(&self, message: &str) {
         self.errors.fetch_add(1, Ordering::Relaxed);
         let mut first = self.first_error.lock();
         if first.is_none() {
@@ -68,10 +68,10 @@ impl Tally {
     }
 
     /// Nothing was acknowledged between the last time and `now`.
-    pub fn gap_until(&self, now: u64) {
-        let last = self.last.fetch_max(now, Ordering::Relaxed);
+    pub fn record_gap_until(&self, now: u64) {
+        let last = self.last_ack_ns.fetch_max(now, Ordering::Relaxed);
         let gap = now.saturating_sub(last);
-        if gap > LONG_GAP {
+        if gap > LONG_GAP_NS {
             self.long_gaps.fetch_add(1, Ordering::Relaxed);
         }
         if gap > self.longest_gap.load(Ordering::Relaxed) {
@@ -80,17 +80,17 @@ impl Tally {
     }
 
     /// Takes what was collected since the last time.
-    pub fn drain(&self, into: &mut Histogram<u64>) {
-        for part in &self.parts {
-            let mut part = part.lock();
-            into.add(&*part).expect("the bounds are the same");
-            part.reset();
+    pub fn drain_into(&self, into: &mut Histogram<u64>) {
+        for stripe in &self.stripes {
+            let mut stripe = stripe.lock();
+            into.add(&*stripe).expect("the bounds are the same");
+            stripe.reset();
         }
     }
 
     /// How many times were collected and not taken yet.
     pub fn count(&self) -> u64 {
-        self.parts.iter().map(|part| part.lock().len()).sum()
+        self.stripes.iter().map(|stripe| stripe.lock().len()).sum()
     }
 
     /// How many operations failed.
@@ -114,9 +114,9 @@ impl Tally {
     }
 }
 
-fn micros(took: Duration) -> u64 {
+fn micros(latency: Duration) -> u64 {
     // Rounded up: nothing takes no time.
-    u64::try_from(took.as_nanos().div_ceil(1000)).unwrap_or(MICROS_MAX)
+    u64::try_from(latency.as_nanos().div_ceil(1000)).unwrap_or(LATENCY_MICROS_MAX)
 }
 
 #[cfg(test)]
@@ -124,27 +124,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_reported_is_counted_once() {
-        let (tally, mut total) = (Tally::new(0), histogram());
+    fn latencies_are_drained_exactly_once() {
+        let (recorder, mut total) = (LatencyRecorder::new(0), histogram());
         for client in 0..100 {
-            tally.done(client, Duration::from_micros(100), 1_000_000);
+            recorder.record_success(client, Duration::from_micros(100), 1_000_000);
         }
-        tally.done(0, Duration::from_millis(50), 9_000_000);
-        tally.drain(&mut total);
-        tally.drain(&mut total);
+        recorder.record_success(0, Duration::from_millis(50), 9_000_000);
+        recorder.drain_into(&mut total);
+        recorder.drain_into(&mut total);
         assert_eq!(total.len(), 101);
         assert_eq!(total.value_at_quantile(0.5), 100);
         assert!((49_900..=50_100).contains(&total.max()));
-        assert_eq!(tally.longest_gap(), Duration::from_millis(8));
-        [25, 40, 56].into_iter().for_each(|ms| tally.gap_until(ms * 1_000_000));
-        assert_eq!(tally.long_gaps(), 2);
+        assert_eq!(recorder.longest_gap(), Duration::from_millis(8));
+        [25, 40, 56].into_iter().for_each(|ms| recorder.record_gap_until(ms * 1_000_000));
+        assert_eq!(recorder.long_gaps(), 2);
     }
 
     #[test]
-    fn the_first_error_is_kept() {
-        let tally = Tally::new(0);
-        tally.failed("no leader");
-        tally.failed("timeout");
-        assert_eq!((tally.errors(), tally.first_error()), (2, Some("no leader".to_owned())));
+    fn first_error_is_kept() {
+        let recorder = LatencyRecorder::new(0);
+        recorder.record_failure("no leader");
+        recorder.record_failure("timeout");
+        assert_eq!((recorder.errors(), recorder.first_error()), (2, Some("no leader".to_owned())));
     }
 }

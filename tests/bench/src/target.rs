@@ -32,7 +32,7 @@ impl Target {
     }
 
     /// Why this operation cannot be measured there, and what to do instead; none: it can.
-    pub fn why_not(self, op: Op) -> Option<&'static str> {
+    pub fn unsupported_reason(self, op: Op) -> Option<&'static str> {
         match (self, op) {
             (Self::Etcd, Op::Append) => Some("etcd has no append: choose --op put, get, mixed or scan"),
             (Self::Redis, Op::Scan) => {

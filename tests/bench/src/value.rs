@@ -5,20 +5,20 @@ use std::fmt;
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_env::Rng;
 
-/// Names one write, once and for all runs that share a [`Values`].
+/// Names one write, once and for all runs that share a [`ValueCodec`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Token {
+pub struct WriteTag {
     /// The number of the key that it belongs to.
     pub key: u32,
     /// Who wrote.
     pub client: u32,
     /// Which of its writes.
-    pub number: u32,
+    pub seq: u32,
 }
 
-impl fmt::Display for Token {
+impl fmt::Display for WriteTag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "write {} of client {} to key {}", self.number, self.client, self.key)
+        write!(f, "write {} of client {} to key {}", self.seq, self.client, self.key)
     }
 }
 
@@ -26,38 +26,38 @@ impl fmt::Display for Token {
 pub const VALUE_BYTES_MIN: usize = 16;
 
 /// Where the filling may begin.
-const OFFSETS: usize = 4096;
+const PADDING_OFFSETS: usize = 4096;
 
 /// Makes values of one length and reads them.
 #[derive(Clone, Debug)]
-pub struct Values {
+pub struct ValueCodec {
     /// Tells this process's values from those that earlier ones left.
-    run: u32,
+    run_id: u32,
     length: usize,
-    filling: Bytes,
+    padding: Bytes,
 }
 
 /// What was read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Seen {
+pub enum DecodedValue {
     /// A value that this process wrote.
-    Ours(Token),
+    Valid(WriteTag),
     /// A value of an earlier process, or of somebody else.
     Foreign,
     /// A value of ours that is not as it was written.
-    Torn(Token),
+    Corrupt(WriteTag),
 }
 
-impl Values {
+impl ValueCodec {
     /// Values of `length` bytes, at least [`VALUE_BYTES_MIN`], of the run with this number.
-    pub fn new(run: u32, length: usize) -> Self {
+    pub fn new(run_id: u32, length: usize) -> Self {
         assert!(length >= VALUE_BYTES_MIN, "the plan was checked");
-        let rng = Rng::new(u64::from(run));
-        let mut filling = BytesMut::with_capacity(length + OFFSETS + 8);
-        while filling.len() < length + OFFSETS {
-            filling.put_u64(rng.next_u64());
+        let rng = Rng::new(u64::from(run_id));
+        let mut padding = BytesMut::with_capacity(length + PADDING_OFFSETS + 8);
+        while padding.len() < length + PADDING_OFFSETS {
+            padding.put_u64(rng.next_u64());
         }
-        Self { run, length, filling: filling.freeze() }
+        Self { run_id, length, padding: padding.freeze() }
     }
 
     /// How long each is.
@@ -66,34 +66,33 @@ impl Values {
     }
 
     /// The value of a write.
-    pub fn make(&self, token: Token) -> Bytes {
-        let head = [self.run, token.key, token.client, token.number].map(u32::to_be_bytes);
-        Bytes::from([head.as_flattened(), self.filling(token)].concat())
+    pub fn encode(&self, tag: WriteTag) -> Bytes {
+        let header = [self.run_id, tag.key, tag.client, tag.seq].map(u32::to_be_bytes);
+        Bytes::from([header.as_flattened(), self.padding(tag)].concat())
     }
 
-    /// Who wrote this. `thoroughly` compares the filling too.
-    pub fn read(&self, value: &[u8], thoroughly: bool) -> Seen {
-        let word = |at: usize| {
-            let bytes: [u8; 4] = value.get(at..at + 4)?.try_into().ok()?;
+    /// Who wrote this. `verify_padding` compares the filling too.
+    pub fn decode(&self, value: &[u8], verify_padding: bool) -> DecodedValue {
+        let read_u32 = |offset: usize| {
+            let bytes: [u8; 4] = value.get(offset..offset + 4)?.try_into().ok()?;
             Some(u32::from_be_bytes(bytes))
         };
-        let [Some(run), Some(key), Some(client), Some(number)] = [0, 4, 8, 12].map(word) else {
-            return Seen::Foreign;
+        let [Some(run_id), Some(key), Some(client), Some(seq)] = [0, 4, 8, 12].map(read_u32) else {
+            return DecodedValue::Foreign;
         };
-        if run != self.run {
-            return Seen::Foreign;
+        if run_id != self.run_id {
+            return DecodedValue::Foreign;
         }
-        let token = Token { key, client, number };
-        let whole =
-            value.len() == self.length && (!thoroughly || value[VALUE_BYTES_MIN..] == *self.filling(token));
-        if whole { Seen::Ours(token) } else { Seen::Torn(token) }
+        let tag = WriteTag { key, client, seq };
+        let is_intact =
+            value.len() == self.length && (!verify_padding || value[VALUE_BYTES_MIN..] == *self.padding(tag));
+        if is_intact { DecodedValue::Valid(tag) } else { DecodedValue::Corrupt(tag) }
     }
 
-    fn filling(&self, token: Token) -> &[u8] {
-        let hash =
-            token.client.wrapping_mul(0x9e37_79b9) ^ token.number.wrapping_mul(0x85eb_ca6b) ^ token.key;
-        let from = hash as usize % OFFSETS;
-        &self.filling[from..from + self.length - VALUE_BYTES_MIN]
+    fn padding(&self, tag: WriteTag) -> &[u8] {
+        let hash = tag.client.wrapping_mul(0x9e37_79b9) ^ tag.seq.wrapping_mul(0x85eb_ca6b) ^ tag.key;
+        let from = hash as usize % PADDING_OFFSETS;
+        &self.padding[from..from + self.length - VALUE_BYTES_MIN]
     }
 }
 
@@ -102,24 +101,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_read_back_and_damage_is_seen() {
-        let values = Values::new(7, 64);
-        let token = Token { key: 1, client: 2, number: 3 };
-        let value = values.make(token);
+    fn values_round_trip_and_corruption_is_detected() {
+        let values = ValueCodec::new(7, 64);
+        let tag = WriteTag { key: 1, client: 2, seq: 3 };
+        let value = values.encode(tag);
         assert_eq!(value.len(), 64);
-        assert_eq!(values.read(&value, true), Seen::Ours(token));
-        let mut torn = value.to_vec();
-        torn[40] ^= 1;
-        assert_eq!(values.read(&torn, true), Seen::Torn(token));
-        assert_eq!(values.read(&value[..63], false), Seen::Torn(token));
-        assert_eq!(values.read(b"somebody else's", true), Seen::Foreign);
-        assert_eq!(Values::new(8, 64).read(&value, true), Seen::Foreign);
+        assert_eq!(values.decode(&value, true), DecodedValue::Valid(tag));
+        let mut corrupt = value.to_vec();
+        corrupt[40] ^= 1;
+        assert_eq!(values.decode(&corrupt, true), DecodedValue::Corrupt(tag));
+        assert_eq!(values.decode(&value[..63], false), DecodedValue::Corrupt(tag));
+        assert_eq!(values.decode(b"somebody else's", true), DecodedValue::Foreign);
+        assert_eq!(ValueCodec::new(8, 64).decode(&value, true), DecodedValue::Foreign);
     }
 
     #[test]
-    fn the_shortest_value_is_its_head() {
-        let values = Values::new(7, VALUE_BYTES_MIN);
-        let token = Token { key: u32::MAX, client: 0, number: u32::MAX };
-        assert_eq!(values.read(&values.make(token), true), Seen::Ours(token));
+    fn shortest_value_is_just_the_header() {
+        let values = ValueCodec::new(7, VALUE_BYTES_MIN);
+        let tag = WriteTag { key: u32::MAX, client: 0, seq: u32::MAX };
+        assert_eq!(values.decode(&values.encode(tag), true), DecodedValue::Valid(tag));
     }
 }

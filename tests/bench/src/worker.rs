@@ -7,33 +7,33 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotilla_env::Rng;
 
-use crate::keys::Keys;
+use crate::keys::KeySpace;
 use crate::op::Op;
 use crate::pacer::Pacer;
-use crate::plan::Plan;
-use crate::stats::Tally;
-use crate::store::{Store, Trouble};
-use crate::value::{Seen, Token, Values};
-use crate::verify::{Ended, Lists, Registers};
+use crate::plan::BenchPlan;
+use crate::stats::LatencyRecorder;
+use crate::store::{Store, StoreError};
+use crate::value::{DecodedValue, ValueCodec, WriteTag};
+use crate::verify::{AppendVerifier, RegisterVerifier, WriteOutcome};
 
 /// After a failure, so that a dead server is not hammered.
-const FAILURE_PAUSE: Duration = Duration::from_millis(10);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// What all clients of a run share.
 #[derive(Debug)]
-pub struct Shared {
+pub struct RunState {
     /// What is measured.
-    pub plan: Plan,
+    pub plan: BenchPlan,
     /// The keys.
-    pub keys: Keys,
+    pub keys: KeySpace,
     /// Makes and reads values.
-    pub values: Arc<Values>,
+    pub values: Arc<ValueCodec>,
     /// What was promised of whole values.
-    pub registers: Arc<Registers>,
+    pub registers: Arc<RegisterVerifier>,
     /// What was promised of appends.
-    pub lists: Lists,
+    pub lists: AppendVerifier,
     /// What was found.
-    pub tally: Tally,
+    pub recorder: LatencyRecorder,
     /// When to send.
     pub pacer: Pacer,
     /// When time began.
@@ -44,15 +44,15 @@ pub struct Shared {
     pub acknowledged: AtomicU64,
 }
 
-impl Shared {
+impl RunState {
     /// Nanoseconds since time began, never 0.
     pub fn now(&self) -> u64 {
-        self.stamp(Instant::now())
+        self.nanos_since_epoch(Instant::now())
     }
 
     /// The same for a moment.
-    pub fn stamp(&self, moment: Instant) -> u64 {
-        let nanos = moment.saturating_duration_since(self.epoch).as_nanos();
+    pub fn nanos_since_epoch(&self, instant: Instant) -> u64 {
+        let nanos = instant.saturating_duration_since(self.epoch).as_nanos();
         u64::try_from(nanos).unwrap_or(u64::MAX).max(1)
     }
 }
@@ -61,9 +61,9 @@ impl Shared {
 #[derive(Debug)]
 pub struct Worker<S> {
     store: S,
-    shared: Arc<Shared>,
+    shared: Arc<RunState>,
     /// Which client of this run.
-    at: usize,
+    index: usize,
     /// Which client of all runs.
     id: u32,
     /// How many writes it has made.
@@ -73,38 +73,42 @@ pub struct Worker<S> {
 
 impl<S: Store> Worker<S> {
     /// A client with a connection; `id` is its alone.
-    pub fn new(store: S, shared: Arc<Shared>, at: usize, id: u32) -> Self {
+    pub fn new(store: S, shared: Arc<RunState>, index: usize, id: u32) -> Self {
         let rng = Rng::new(shared.plan.seed).fork("worker", u64::from(id));
-        Self { store, shared, at, id, writes: 0, rng }
+        Self { store, shared, index, id, writes: 0, rng }
     }
 
     /// Works until the run is over.
-    pub async fn go(mut self) {
+    pub async fn run(mut self) {
         while let Some(intended) = self.shared.pacer.next().await {
-            let result = self.operate().await;
+            let result = self.run_operation().await;
             let now = Instant::now();
             if result.is_ok() {
                 self.shared.acknowledged.fetch_add(1, Ordering::Relaxed);
             }
-            let counts = intended >= self.shared.measured_from;
+            let is_measured = intended >= self.shared.measured_from;
             match result {
-                Ok(()) if counts => {
-                    let took = now.saturating_duration_since(intended);
-                    self.shared.tally.done(self.at, took, self.shared.stamp(now));
+                Ok(()) if is_measured => {
+                    let latency = now.saturating_duration_since(intended);
+                    self.shared.recorder.record_success(
+                        self.index,
+                        latency,
+                        self.shared.nanos_since_epoch(now),
+                    );
                 }
                 Ok(()) => {}
-                Err(trouble) => {
-                    if counts {
-                        self.shared.tally.failed(&trouble.message);
+                Err(error) => {
+                    if is_measured {
+                        self.shared.recorder.record_failure(&error.message);
                     }
-                    tokio::time::sleep(FAILURE_PAUSE).await;
+                    tokio::time::sleep(FAILURE_BACKOFF).await;
                 }
             }
         }
     }
 
-    async fn operate(&mut self) -> Result<(), Trouble> {
-        let key = self.shared.keys.draw(&self.rng);
+    async fn run_operation(&mut self) -> Result<(), StoreError> {
+        let key = self.shared.keys.sample(&self.rng);
         match self.shared.plan.op {
             Op::Put => self.put(key).await,
             Op::Get => self.get(key).await,
@@ -118,81 +122,84 @@ impl<S: Store> Worker<S> {
     }
 
     /// Writes a key; the fill uses it too.
-    pub async fn put(&mut self, key: u32) -> Result<(), Trouble> {
-        let token = self.token(key);
-        let (name, value) = (self.shared.keys.name(key), self.shared.values.make(token));
-        let writing = self.shared.registers.begin_write(token, self.shared.now());
+    pub async fn put(&mut self, key: u32) -> Result<(), StoreError> {
+        let tag = self.next_tag(key);
+        let (name, value) = (self.shared.keys.name(key), self.shared.values.encode(tag));
+        let pending_write = self.shared.registers.begin_write(tag, self.shared.now());
         let result = self.store.put(name, value).await;
-        if let Some(writing) = writing {
-            self.shared.registers.end_write(writing, ended(&result), self.shared.now());
+        if let Some(pending_write) = pending_write {
+            self.shared.registers.end_write(pending_write, write_outcome(&result), self.shared.now());
         }
         result
     }
 
     /// Reads a key and judges what it sees.
-    pub async fn get(&mut self, key: u32) -> Result<(), Trouble> {
-        let reading = self.shared.registers.begin_read(key);
+    pub async fn get(&mut self, key: u32) -> Result<(), StoreError> {
+        let pending_read = self.shared.registers.begin_read(key);
         let found = self.store.get(self.shared.keys.name(key)).await?;
-        let seen = found.map(|value| self.shared.values.read(&value, reading.is_some()));
-        match reading {
-            Some(reading) => self.shared.registers.end_read(reading, seen),
-            None => self.glance(key, seen),
+        let decoded = found.map(|value| self.shared.values.decode(&value, pending_read.is_some()));
+        match pending_read {
+            Some(pending_read) => self.shared.registers.end_read(pending_read, decoded),
+            None => self.check_unwatched(key, decoded),
         }
         Ok(())
     }
 
-    async fn append(&mut self, key: u32) -> Result<(), Trouble> {
-        let token = self.token(key);
-        let (name, value) = (self.shared.keys.name(key), self.shared.values.make(token));
+    async fn append(&mut self, key: u32) -> Result<(), StoreError> {
+        let tag = self.next_tag(key);
+        let (name, value) = (self.shared.keys.name(key), self.shared.values.encode(tag));
         let start = self.shared.now();
         let result = self.store.append(name, value).await;
-        self.shared.lists.note(token, start, ended(&result), self.shared.now());
+        self.shared.lists.record_append(tag, start, write_outcome(&result), self.shared.now());
         result
     }
 
-    async fn scan(&mut self, from: u32) -> Result<(), Trouble> {
+    async fn scan(&mut self, from: u32) -> Result<(), StoreError> {
         let keys = &self.shared.keys;
         let rows = self.shared.plan.scan_rows;
         let found = self.store.scan(keys.name(from), keys.end(), rows).await?;
-        let wanted = rows.min((keys.count() - from) as usize);
-        self.shared.registers.complaints().checked();
-        if !follow(keys, from, wanted, &found) {
+        let expected = rows.min((keys.count() - from) as usize);
+        self.shared.registers.findings().record_check();
+        if !are_consecutive(keys, from, expected, &found) {
             let got = found.len();
-            let complaint =
-                format!("a scan from key {from} gave {got} rows that are not the {wanted} keys from there");
-            self.shared.registers.complaints().add(complaint);
+            let violation =
+                format!("a scan from key {from} gave {got} rows that are not the {expected} keys from there");
+            self.shared.registers.findings().record_violation(violation);
         }
         Ok(())
     }
 
     /// What can be said of a key that is not watched.
-    fn glance(&self, key: u32, seen: Option<Seen>) {
-        let wrong = match seen {
-            Some(Seen::Torn(_)) => true,
-            Some(Seen::Ours(token)) => token.key != key,
-            Some(Seen::Foreign) | None => false,
+    fn check_unwatched(&self, key: u32, decoded: Option<DecodedValue>) {
+        let is_violation = match decoded {
+            Some(DecodedValue::Corrupt(_)) => true,
+            Some(DecodedValue::Valid(tag)) => tag.key != key,
+            Some(DecodedValue::Foreign) | None => false,
         };
-        if wrong {
-            self.shared.registers.complaints().add(format_args!("a read of key {key} gave {seen:?}"));
+        if is_violation {
+            self.shared
+                .registers
+                .findings()
+                .record_violation(format_args!("a read of key {key} gave {decoded:?}"));
         }
     }
 
-    fn token(&mut self, key: u32) -> Token {
+    fn next_tag(&mut self, key: u32) -> WriteTag {
         self.writes += 1;
-        Token { key, client: self.id, number: self.writes }
+        WriteTag { key, client: self.id, seq: self.writes }
     }
 }
 
-/// Whether these rows are `wanted` keys that follow each other.
-fn follow(keys: &Keys, from: u32, wanted: usize, found: &[(Bytes, Bytes)]) -> bool {
+/// Whether these rows are `expected` keys that follow each other.
+fn are_consecutive(keys: &KeySpace, from: u32, expected: usize, found: &[(Bytes, Bytes)]) -> bool {
     let numbers = found.iter().map(|(key, _)| keys.number(key));
-    found.len() == wanted && numbers.eq((from..).take(wanted).map(Some))
+    found.len() == expected && numbers.eq((from..).take(expected).map(Some))
 }
 
-fn ended(result: &Result<(), Trouble>) -> Ended {
+fn write_outcome(result: &Result<(), StoreError>) -> WriteOutcome {
     match result {
-        Ok(()) => Ended::Done,
-        Err(Trouble { unknown: true, .. }) => Ended::Unknown,
-        Err(_) => Ended::Not,
+        Ok(()) => WriteOutcome::Acked,
+        Err(StoreError { is_indeterminate: true, .. }) => WriteOutcome::Unknown,
+        Err(_) => WriteOutcome::Failed,
     }
 }

@@ -6,135 +6,143 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_bench::{Op, Pace, Plan, Processes, Report, Store, Subject, Target, Trouble, run};
+use flotilla_bench::{
+    BenchPlan, BenchReport, LoadMode, Op, Processes, Store, StoreError, Target, TargetState, run,
+};
 use parking_lot::Mutex;
 
 /// What a store does wrong, every how manyth time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Sabotage {
-    Nothing,
+enum StoreBug {
+    NoBug,
     /// Acknowledges a write and forgets it.
-    Forgets(u64),
+    LosesWrites(u64),
     /// Forgets every tenth put too, but always of the same keys, which keep their first value. Where nobody reads meanwhile, a loss that
     /// the next put covers leaves no trace.
-    Sticks,
+    IgnoresOverwrites,
     /// Answers a read with the value before the present one.
-    Stale(u64),
+    StaleReads(u64),
     /// Answers a read with another key's value.
-    MixesUp(u64),
+    ReadsWrongKey(u64),
     /// Damages what it stores.
-    Damages(u64),
+    CorruptsValues(u64),
     /// Does an append twice.
-    Doubles(u64),
+    DuplicatesAppends(u64),
     /// Leaves rows out of scans.
-    Skips(u64),
+    SkipsScanRows(u64),
     /// Fails, having said so, or having done it nevertheless.
     Fails(u64),
-    FailsButDoes(u64),
+    FailsButApplies(u64),
 }
 
 #[derive(Clone)]
-struct Memory {
+struct MemoryStore {
     rows: Arc<Mutex<BTreeMap<Bytes, (Bytes, Bytes)>>>,
     calls: Arc<AtomicU64>,
-    sabotage: Sabotage,
+    bug: StoreBug,
     /// During one call, so long, nobody gets an answer.
     stall: Option<Duration>,
 }
 
-impl Memory {
-    fn new(sabotage: Sabotage) -> Self {
-        Self { rows: Arc::default(), calls: Arc::default(), sabotage, stall: None }
+impl MemoryStore {
+    fn new(bug: StoreBug) -> Self {
+        Self { rows: Arc::default(), calls: Arc::default(), bug, stall: None }
     }
 
     /// Whether this call is one that goes wrong.
-    async fn strikes(&self) -> bool {
+    async fn should_inject(&self) -> bool {
         let call = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
         if let Some(stall) = self.stall.filter(|_| call == 100) {
-            let _everybody_waits = self.rows.lock();
+            let _guard = self.rows.lock();
             std::thread::sleep(stall);
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
-        let (Sabotage::Forgets(every)
-        | Sabotage::Stale(every)
-        | Sabotage::MixesUp(every)
-        | Sabotage::Damages(every)
-        | Sabotage::Doubles(every)
-        | Sabotage::Skips(every)
-        | Sabotage::Fails(every)
-        | Sabotage::FailsButDoes(every)) = self.sabotage
+        let (StoreBug::LosesWrites(every)
+        | StoreBug::StaleReads(every)
+        | StoreBug::ReadsWrongKey(every)
+        | StoreBug::CorruptsValues(every)
+        | StoreBug::DuplicatesAppends(every)
+        | StoreBug::SkipsScanRows(every)
+        | StoreBug::Fails(every)
+        | StoreBug::FailsButApplies(every)) = self.bug
         else {
             return false;
         };
         call.is_multiple_of(every)
     }
 
-    fn store(&self, key: Bytes, value: Bytes) {
+    fn insert(&self, key: Bytes, value: Bytes) {
         let mut rows = self.rows.lock();
         let before = rows.get(&key).map(|(value, _)| value.clone()).unwrap_or_default();
         rows.insert(key, (value, before));
     }
 }
 
-fn failure(unknown: bool) -> Result<(), Trouble> {
-    Err(Trouble { unknown, message: "the disk is full".to_owned() })
+fn failure(is_indeterminate: bool) -> Result<(), StoreError> {
+    Err(StoreError { is_indeterminate, message: "the disk is full".to_owned() })
 }
 
-impl Store for Memory {
-    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Trouble> {
-        match (self.strikes().await, self.sabotage) {
-            (true, Sabotage::Forgets(_)) => return Ok(()),
-            (_, Sabotage::Sticks) if key.ends_with(b"0") && self.rows.lock().contains_key(&key) => {}
-            (true, Sabotage::Fails(_)) => return failure(false),
-            (true, Sabotage::FailsButDoes(_)) => {
-                self.store(key, value);
+impl Store for MemoryStore {
+    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
+        match (self.should_inject().await, self.bug) {
+            (true, StoreBug::LosesWrites(_)) => return Ok(()),
+            (_, StoreBug::IgnoresOverwrites)
+                if key.ends_with(b"0") && self.rows.lock().contains_key(&key) => {}
+            (true, StoreBug::Fails(_)) => return failure(false),
+            (true, StoreBug::FailsButApplies(_)) => {
+                self.insert(key, value);
                 return failure(true);
             }
-            (true, Sabotage::Damages(_)) => {
-                let mut damaged = value.to_vec();
-                *damaged.last_mut().expect("values have a head") ^= 1;
-                self.store(key, damaged.into());
+            (true, StoreBug::CorruptsValues(_)) => {
+                let mut corrupt = value.to_vec();
+                *corrupt.last_mut().expect("values have a head") ^= 1;
+                self.insert(key, corrupt.into());
             }
-            _ => self.store(key, value),
+            _ => self.insert(key, value),
         }
         Ok(())
     }
 
-    async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, Trouble> {
-        let strikes = self.strikes().await;
+    async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {
+        let inject = self.should_inject().await;
         let rows = self.rows.lock();
-        Ok(match (strikes, self.sabotage) {
-            (true, Sabotage::Stale(_)) => rows.get(&key).map(|(_, before)| before.clone()),
-            (true, Sabotage::MixesUp(_)) => rows.values().next().map(|(value, _)| value.clone()),
+        Ok(match (inject, self.bug) {
+            (true, StoreBug::StaleReads(_)) => rows.get(&key).map(|(_, before)| before.clone()),
+            (true, StoreBug::ReadsWrongKey(_)) => rows.values().next().map(|(value, _)| value.clone()),
             _ => rows.get(&key).map(|(value, _)| value.clone()),
         })
     }
 
-    async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<(), Trouble> {
-        let times = match (self.strikes().await, self.sabotage) {
-            (true, Sabotage::Forgets(_)) => 0,
-            (true, Sabotage::Doubles(_)) => 2,
+    async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<(), StoreError> {
+        let copies = match (self.should_inject().await, self.bug) {
+            (true, StoreBug::LosesWrites(_)) => 0,
+            (true, StoreBug::DuplicatesAppends(_)) => 2,
             _ => 1,
         };
         let mut rows = self.rows.lock();
         let (value, _) = rows.entry(key).or_default();
-        *value = [&value[..], &suffix.repeat(times)].concat().into();
+        *value = [&value[..], &suffix.repeat(copies)].concat().into();
         Ok(())
     }
 
-    async fn scan(&mut self, start: Bytes, end: Bytes, rows: usize) -> Result<Vec<(Bytes, Bytes)>, Trouble> {
-        let left_out = match (self.strikes().await, self.sabotage) {
-            (true, Sabotage::Skips(_)) => 1,
+    async fn scan(
+        &mut self,
+        start: Bytes,
+        end: Bytes,
+        rows: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let skipped = match (self.should_inject().await, self.bug) {
+            (true, StoreBug::SkipsScanRows(_)) => 1,
             _ => 0,
         };
-        let held = self.rows.lock();
-        let range = held.range(start..end).skip(left_out).take(rows);
+        let stored = self.rows.lock();
+        let range = stored.range(start..end).skip(skipped).take(rows);
         Ok(range.map(|(key, (value, _))| (key.clone(), value.clone())).collect())
     }
 }
 
-fn plan(op: Op) -> Plan {
-    Plan {
+fn plan(op: Op) -> BenchPlan {
+    BenchPlan {
         op,
         clients: 8,
         connections: 2,
@@ -143,82 +151,86 @@ fn plan(op: Op) -> Plan {
         scan_rows: 10,
         duration: Duration::from_millis(400),
         warm_up: Duration::from_millis(100),
-        ..Plan::default()
+        ..BenchPlan::default()
     }
 }
 
-async fn measured(memory: &Memory, plan: &Plan) -> Report {
-    plan.check(Target::Flotilla).expect("a plan that makes sense");
-    let mut subject = Subject::new(Target::Flotilla, 77, plan);
-    let stores = [memory.clone(), memory.clone()];
-    run(&mut subject, &stores, plan, &Processes::default(), &|_| ()).await.expect("a run")
+async fn measure(store: &MemoryStore, plan: &BenchPlan) -> BenchReport {
+    plan.validate(Target::Flotilla).expect("a plan that makes sense");
+    let mut target_state = TargetState::new(Target::Flotilla, 77, plan);
+    let stores = [store.clone(), store.clone()];
+    run(&mut target_state, &stores, plan, &Processes::default(), &|_| ()).await.expect("a run")
 }
 
-async fn violations(op: Op, sabotage: Sabotage) -> u64 {
-    let report = measured(&Memory::new(sabotage), &plan(op)).await;
+async fn count_violations(op: Op, bug: StoreBug) -> u64 {
+    let report = measure(&MemoryStore::new(bug), &plan(op)).await;
     assert!(report.ops > 100, "no traffic: {report:?}");
-    assert_eq!(report.violations == 0, report.complaints.is_empty());
+    assert_eq!(report.violations == 0, report.first_violations.is_empty());
     report.violations
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_good_store_has_nothing_said_against_it() {
+async fn correct_store_has_no_violations() {
     for op in Op::ALL {
-        let report = measured(&Memory::new(Sabotage::Nothing), &plan(op)).await;
-        assert_eq!((report.violations, report.errors), (0, 0), "{op}: {:?}", report.complaints);
+        let report = measure(&MemoryStore::new(StoreBug::NoBug), &plan(op)).await;
+        assert_eq!((report.violations, report.errors), (0, 0), "{op}: {:?}", report.first_violations);
         assert!(report.checks >= 40 && report.ops > 100, "{op}: {report:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_writes_are_found() {
-    assert!(violations(Op::Put, Sabotage::Sticks).await > 0);
-    assert!(violations(Op::Mixed, Sabotage::Forgets(10)).await > 0);
-    assert!(violations(Op::Append, Sabotage::Forgets(50)).await > 0);
+async fn lost_writes_are_detected() {
+    assert!(count_violations(Op::Put, StoreBug::IgnoresOverwrites).await > 0);
+    assert!(count_violations(Op::Mixed, StoreBug::LosesWrites(10)).await > 0);
+    assert!(count_violations(Op::Append, StoreBug::LosesWrites(50)).await > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_reads_are_found() {
-    assert!(violations(Op::Mixed, Sabotage::Stale(20)).await > 0);
-    assert!(violations(Op::Get, Sabotage::MixesUp(50)).await > 0);
-    assert!(violations(Op::Mixed, Sabotage::Damages(20)).await > 0);
-    assert!(violations(Op::Scan, Sabotage::Skips(50)).await > 0);
+async fn incorrect_reads_are_detected() {
+    assert!(count_violations(Op::Mixed, StoreBug::StaleReads(20)).await > 0);
+    assert!(count_violations(Op::Get, StoreBug::ReadsWrongKey(50)).await > 0);
+    assert!(count_violations(Op::Mixed, StoreBug::CorruptsValues(20)).await > 0);
+    assert!(count_violations(Op::Scan, StoreBug::SkipsScanRows(50)).await > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn appends_done_twice_are_found() {
-    assert!(violations(Op::Append, Sabotage::Doubles(50)).await > 0);
+async fn duplicate_appends_are_detected() {
+    assert!(count_violations(Op::Append, StoreBug::DuplicatesAppends(50)).await > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failures_are_counted_and_held_against_nobody() {
-    for sabotage in [Sabotage::Fails(20), Sabotage::FailsButDoes(20)] {
-        let report = measured(&Memory::new(sabotage), &plan(Op::Put)).await;
+async fn failed_operations_count_as_errors_not_violations() {
+    for bug in [StoreBug::Fails(20), StoreBug::FailsButApplies(20)] {
+        let report = measure(&MemoryStore::new(bug), &plan(Op::Put)).await;
         assert!(report.errors > 0 && report.ops > 100, "{report:?}");
         assert_eq!(report.first_error.as_deref(), Some("the disk is full"));
-        assert_eq!(report.violations, 0, "{sabotage:?}: {:?}", report.complaints);
+        assert_eq!(report.violations, 0, "{bug:?}: {:?}", report.first_violations);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stall_is_felt_by_all_who_would_have_come_meanwhile() {
-    let stalling = || Memory { stall: Some(Duration::from_millis(300)), ..Memory::new(Sabotage::Nothing) };
-    let closed = Plan { warm_up: Duration::ZERO, duration: Duration::from_secs(2), ..plan(Op::Put) };
-    let seen = measured(&stalling(), &closed).await;
-    assert!(seen.p99_us < 100_000 && seen.max_us >= 300_000, "clients that wait send nothing: {seen:?}");
-    assert!(seen.longest_gap_ms >= 250.0, "{seen:?}");
-    let open = Plan { pace: Pace::Open(400.0), ..closed };
-    let seen = measured(&stalling(), &open).await;
+async fn open_loop_latency_avoids_coordinated_omission() {
+    let stalling =
+        || MemoryStore { stall: Some(Duration::from_millis(300)), ..MemoryStore::new(StoreBug::NoBug) };
+    let closed = BenchPlan { warm_up: Duration::ZERO, duration: Duration::from_secs(2), ..plan(Op::Put) };
+    let report = measure(&stalling(), &closed).await;
+    assert!(
+        report.p99_us < 100_000 && report.max_us >= 300_000,
+        "clients that wait send nothing: {report:?}"
+    );
+    assert!(report.longest_gap_ms >= 250.0, "{report:?}");
+    let open = BenchPlan { load_mode: LoadMode::OpenLoop(400.0), ..closed };
+    let report = measure(&stalling(), &open).await;
     // 120 of 800 operations fell due during the stall.
-    assert!(seen.p99_us > 200_000, "{seen:?}");
-    assert!((700..=810).contains(&seen.ops), "{seen:?}");
+    assert!(report.p99_us > 200_000, "{report:?}");
+    assert!((700..=810).contains(&report.ops), "{report:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_than_can_be_done_is_not_flattered() {
+async fn overload_counts_unstarted_operations_in_latency() {
     // Eight clients and a millisecond each: 8000 a second at the very most.
-    let open = Plan { pace: Pace::Open(50_000.0), ..plan(Op::Put) };
-    let seen = measured(&Memory::new(Sabotage::Nothing), &open).await;
-    assert!(seen.unstarted > 5_000 && (100.0..9_000.0).contains(&seen.ops_per_s), "{seen:?}");
-    assert!(seen.p50_us > 50_000, "what was never sent counts as well: {seen:?}");
+    let open = BenchPlan { load_mode: LoadMode::OpenLoop(50_000.0), ..plan(Op::Put) };
+    let report = measure(&MemoryStore::new(StoreBug::NoBug), &open).await;
+    assert!(report.unstarted > 5_000 && (100.0..9_000.0).contains(&report.ops_per_s), "{report:?}");
+    assert!(report.p50_us > 50_000, "what was never sent counts as well: {report:?}");
 }

@@ -1,7 +1,7 @@
 //! Operations in words, for people who look at a verdict.
 
-use crate::history::{Action, Answer, Expected, Operation, Outcome};
-use crate::text::Text;
+use crate::byte_string::ByteString;
+use crate::history::{Action, Expected, OpOutcome, OpReply, Operation};
 
 /// How many bytes of a value are shown: a hot key's value is long, and what counts stands at its end.
 const SHOWN_BYTES_MAX: usize = 72;
@@ -31,7 +31,7 @@ pub fn time(ns: u64) -> String {
 }
 
 /// A value, shortened in its middle if it is long.
-pub fn value(text: &Text) -> String {
+pub fn value(text: &ByteString) -> String {
     let bytes = text.bytes();
     if bytes.len() <= SHOWN_BYTES_MAX {
         return format!("{text:?}");
@@ -41,7 +41,7 @@ pub fn value(text: &Text) -> String {
 }
 
 /// A value or its absence.
-pub fn maybe(text: Option<&Text>) -> String {
+pub fn optional_value(text: Option<&ByteString>) -> String {
     text.map_or_else(|| "nothing".to_owned(), value)
 }
 
@@ -68,21 +68,21 @@ fn expected(expected: &Expected) -> String {
 
 fn outcome(op: &Operation) -> String {
     match &op.outcome {
-        Outcome::Ok(answer) => answered(&op.action, answer),
-        Outcome::Fail { why } => format!("certainly not done ({why})"),
-        Outcome::Unknown { why } => format!("outcome unknown ({why})"),
+        OpOutcome::Ok(reply) => describe_reply(&op.action, reply),
+        OpOutcome::Fail { reason } => format!("certainly not done ({reason})"),
+        OpOutcome::Unknown { reason } => format!("outcome unknown ({reason})"),
     }
 }
 
-fn answered(action: &Action, answer: &Answer) -> String {
-    let what = match action {
-        Action::Get => maybe(answer.value.as_ref()),
-        Action::Delete if !answer.done => "was not there".to_owned(),
-        Action::Swap { .. } if !answer.done => "was not as expected".to_owned(),
+fn describe_reply(action: &Action, reply: &OpReply) -> String {
+    let message = match action {
+        Action::Get => optional_value(reply.value.as_ref()),
+        Action::Delete if !reply.done => "was not there".to_owned(),
+        Action::Swap { .. } if !reply.done => "was not as expected".to_owned(),
         _ => "done".to_owned(),
     };
-    let version = answer.version.map(|version| format!(", version {version}")).unwrap_or_default();
-    let config = answer.config.map(|config| format!(", config {config}")).unwrap_or_default();
-    let gid = answer.gid.map(|gid| format!(", group {gid}")).unwrap_or_default();
-    format!("{what}{version}{config}{gid}")
+    let version = reply.version.map(|version| format!(", version {version}")).unwrap_or_default();
+    let config = reply.config.map(|config| format!(", config {config}")).unwrap_or_default();
+    let gid = reply.gid.map(|gid| format!(", group {gid}")).unwrap_or_default();
+    format!("{message}{version}{config}{gid}")
 }

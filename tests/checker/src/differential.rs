@@ -1,15 +1,19 @@
 //! The checkers against brute force, on thousands of small histories.
 
-use crate::generate::{Break, Shape, broken, history};
-use crate::history::{Action, Answer, Expected, Operation, Outcome};
-use crate::keys::by_key;
-use crate::text::Text;
-use crate::value::{Value, says_something, step};
-use crate::{Limits, describe, porcupine, search, tokens, versions};
+use crate::byte_string::ByteString;
+use crate::generate::{Anomaly, HistoryShape, history, history_with_anomaly};
+use crate::history::{Action, Expected, OpOutcome, OpReply, Operation};
+use crate::keys::group_by_key;
+use crate::model::{Value, is_relevant, step};
+use crate::{CheckLimits, append, describe, porcupine, version, wgl};
 use flotilla_env::Rng;
 
 /// Tries every order of every subset that holds all answered operations.
-fn brute<S: Clone>(operations: &[&Operation], state: &S, step: &impl Fn(&Operation, &S) -> Vec<S>) -> bool {
+fn brute_force<S: Clone>(
+    operations: &[&Operation],
+    state: &S,
+    step: &impl Fn(&Operation, &S) -> Vec<S>,
+) -> bool {
     if operations.iter().all(|op| op.returned_ns.is_none()) {
         return true;
     }
@@ -19,24 +23,24 @@ fn brute<S: Clone>(operations: &[&Operation], state: &S, step: &impl Fn(&Operati
         others.remove(at);
         let first =
             others.iter().filter_map(|op| op.returned_ns).all(|returned| picked.called_ns <= returned);
-        first && step(picked, state).iter().any(|after| brute(&others, after, step))
+        first && step(picked, state).iter().any(|after| brute_force(&others, after, step))
     })
 }
 
-fn that_say_something(operations: &[Operation]) -> Vec<&Operation> {
-    operations.iter().filter(|op| says_something(op)).collect()
+fn relevant_ops(operations: &[Operation]) -> Vec<&Operation> {
+    operations.iter().filter(|op| is_relevant(op)).collect()
 }
 
-fn by_values(operations: &[Operation]) -> bool {
+fn is_linearizable_by_values(operations: &[Operation]) -> bool {
     let step = |op: &Operation, value: &Value| {
-        step(&op.action, crate::value::answer(op), value).into_iter().collect::<Vec<_>>()
+        step(&op.action, crate::model::reply_of(op), value).into_iter().collect::<Vec<_>>()
     };
-    brute(&that_say_something(operations), &None, &step)
+    brute_force(&relevant_ops(operations), &None, &step)
 }
 
 /// One key with its version, as far as both are known.
 #[derive(Clone)]
-struct Versioned {
+struct VersionedValue {
     value: Value,
     /// Its version is this, or (not exact) this or more.
     version: u64,
@@ -45,18 +49,18 @@ struct Versioned {
     counter: u64,
 }
 
-fn by_versions(operations: &[Operation]) -> bool {
-    let empty = Versioned { value: None, version: 0, exact: true, counter: 0 };
-    brute(&that_say_something(operations), &empty, &version_step)
+fn is_linearizable_by_versions(operations: &[Operation]) -> bool {
+    let empty = VersionedValue { value: None, version: 0, exact: true, counter: 0 };
+    brute_force(&relevant_ops(operations), &empty, &version_step)
 }
 
-fn version_step(op: &Operation, before: &Versioned) -> Vec<Versioned> {
+fn version_step(op: &Operation, before: &VersionedValue) -> Vec<VersionedValue> {
     match &op.outcome {
-        Outcome::Ok(answer) => answered(op, answer, before).into_iter().collect(),
+        OpOutcome::Ok(reply) => step_acknowledged(op, reply, before).into_iter().collect(),
         _ => {
             let mut all = Vec::new();
-            if may_fit(&op.action, before) {
-                let mut after = changed(&op.action, before, before.counter + 1);
+            if may_apply(&op.action, before) {
+                let mut after = apply_write(&op.action, before, before.counter + 1);
                 after.exact = false;
                 all.push(after);
             } else {
@@ -67,7 +71,7 @@ fn version_step(op: &Operation, before: &Versioned) -> Vec<Versioned> {
     }
 }
 
-fn may_fit(action: &Action, before: &Versioned) -> bool {
+fn may_apply(action: &Action, before: &VersionedValue) -> bool {
     match action {
         Action::Get => false,
         Action::Put { .. } | Action::Append { .. } => true,
@@ -80,71 +84,77 @@ fn may_fit(action: &Action, before: &Versioned) -> bool {
     }
 }
 
-fn has_version(state: &Versioned, version: u64) -> bool {
+fn has_version(state: &VersionedValue, version: u64) -> bool {
     if state.exact { state.version == version } else { version >= state.version }
 }
 
-fn changed(action: &Action, before: &Versioned, version: u64) -> Versioned {
+fn apply_write(action: &Action, before: &VersionedValue, version: u64) -> VersionedValue {
     let value = match action {
         Action::Swap { new, .. } => new.as_ref().map(|text| text.0.clone()),
         Action::Delete => None,
         action => step(action, None, &before.value).expect("a write always acts"),
     };
-    Versioned { value, version, exact: true, counter: version }
+    VersionedValue { value, version, exact: true, counter: version }
 }
 
-fn present(before: &Versioned, version: Option<u64>) -> Option<Versioned> {
+fn step_present(before: &VersionedValue, version: Option<u64>) -> Option<VersionedValue> {
     let version = version.expect("it was read");
     let fits = before.value.is_some() && has_version(before, version);
-    fits.then(|| Versioned { version, exact: true, counter: before.counter.max(version), ..before.clone() })
+    fits.then(|| VersionedValue {
+        version,
+        exact: true,
+        counter: before.counter.max(version),
+        ..before.clone()
+    })
 }
 
-fn absent(before: &Versioned, counter: Option<u64>) -> Option<Versioned> {
+fn step_absent(before: &VersionedValue, counter: Option<u64>) -> Option<VersionedValue> {
     let counter = counter.unwrap_or(before.counter);
-    (before.value.is_none() && counter >= before.counter).then(|| Versioned { counter, ..before.clone() })
+    (before.value.is_none() && counter >= before.counter)
+        .then(|| VersionedValue { counter, ..before.clone() })
 }
 
-fn answered(op: &Operation, answer: &Answer, before: &Versioned) -> Option<Versioned> {
+fn step_acknowledged(op: &Operation, reply: &OpReply, before: &VersionedValue) -> Option<VersionedValue> {
     let change = || {
-        let version = answer.version.expect("a change has a version");
-        (may_fit(&op.action, before) && version > before.counter)
-            .then(|| changed(&op.action, before, version))
+        let version = reply.version.expect("a change has a version");
+        (may_apply(&op.action, before) && version > before.counter)
+            .then(|| apply_write(&op.action, before, version))
     };
     match &op.action {
-        Action::Get => match &answer.value {
-            None => absent(before, answer.version),
+        Action::Get => match &reply.value {
+            None => step_absent(before, reply.version),
             Some(value) => {
-                present(before, answer.version).filter(|_| before.value.as_ref() == Some(&value.0))
+                step_present(before, reply.version).filter(|_| before.value.as_ref() == Some(&value.0))
             }
         },
-        Action::Delete if !answer.done => absent(before, None),
-        Action::Swap { expected, .. } if !answer.done => {
+        Action::Delete if !reply.done => step_absent(before, None),
+        Action::Swap { expected, .. } if !reply.done => {
             let fits = match expected {
                 Expected::Absent => false,
                 Expected::Value(value) => before.value.as_ref() == Some(&value.0),
-                Expected::Version(version) => answer.version == Some(*version),
+                Expected::Version(version) => reply.version == Some(*version),
             };
-            let there = present(before, answer.version).filter(|_| !fits);
-            let gone = absent(before, answer.version).filter(|_| *expected != Expected::Absent);
-            there.or(gone)
+            let if_present = step_present(before, reply.version).filter(|_| !fits);
+            let if_absent = step_absent(before, reply.version).filter(|_| *expected != Expected::Absent);
+            if_present.or(if_absent)
         }
-        Action::Swap { expected: Expected::Absent, new: None } => absent(before, answer.version),
+        Action::Swap { expected: Expected::Absent, new: None } => step_absent(before, reply.version),
         Action::Swap { expected: Expected::Version(version), .. } => {
             let version_before = Some(*version);
-            let seen = present(before, version_before)?;
-            let next = answer.version.expect("a change has a version");
-            (next > seen.counter).then(|| changed(&op.action, &seen, next))
+            let seen = step_present(before, version_before)?;
+            let next = reply.version.expect("a change has a version");
+            (next > seen.counter).then(|| apply_write(&op.action, &seen, next))
         }
         _ => change(),
     }
 }
 
 /// Words that are easily confused, any answers: most such histories are wrong.
-fn wild(rng: &Rng) -> Vec<Operation> {
-    let word = |rng: &Rng| Text::from(["a", "b", "ab", "ba"][rng.index(4)].as_bytes());
+fn random_history(rng: &Rng) -> Vec<Operation> {
+    let token = |rng: &Rng| ByteString::from(["a", "b", "ab", "ba"][rng.index(4)].as_bytes());
     let count = 1 + rng.index(6);
-    let mut one = |client: usize| {
-        let (first, second) = (word(rng), word(rng));
+    let mut random_op = |client: usize| {
+        let (first, second) = (token(rng), token(rng));
         let read = rng.permille(500).then(|| first.clone());
         let action = match rng.below(5) {
             0 => Action::Put { value: first },
@@ -160,57 +170,66 @@ fn wild(rng: &Rng) -> Vec<Operation> {
         let known = rng.permille(750);
         let value = read.filter(|_| action == Action::Get);
         let done = rng.permille(500) || !matches!(action, Action::Delete | Action::Swap { .. });
-        let answer = Answer { value, done, ..Answer::default() };
+        let reply = OpReply { value, done, ..OpReply::default() };
         Operation {
             client: client as u64,
-            key: Text::from("k"),
+            key: ByteString::from("k"),
             action,
             called_ns,
             returned_ns: known.then(|| called_ns + 1 + rng.below(6)),
-            outcome: if known { Outcome::Ok(answer) } else { Outcome::Unknown { why: String::new() } },
+            outcome: if known { OpOutcome::Ok(reply) } else { OpOutcome::Unknown { reason: String::new() } },
         }
     };
-    (0..count).map(&mut one).collect()
+    (0..count).map(&mut random_op).collect()
 }
 
-fn holds(verdict: &crate::Verdict) -> bool {
-    assert_eq!(verdict.open, [], "nothing small stays open");
-    verdict.holds()
+fn passed(verdict: &crate::Verdict) -> bool {
+    assert_eq!(verdict.undecided, [], "nothing small stays open");
+    verdict.passed()
 }
 
 #[test]
-fn the_searches_agree_with_brute_force() {
+fn wgl_and_porcupine_agree_with_brute_force() {
     let rng = Rng::new(1);
-    let (mut yes, mut no) = (0, 0);
+    let (mut linearizable, mut not_linearizable) = (0, 0);
     for _ in 0..20_000 {
-        let operations = wild(&rng);
-        let truth = by_values(&operations);
-        let shown = || describe::operations(&operations);
-        let keys = by_key(&operations);
-        assert_eq!(holds(&search::check(&keys, &Limits::default())), truth, "B{}", shown());
-        assert_eq!(holds(&porcupine::check(&keys, &Limits::default())), truth, "C{}", shown());
-        *(if truth { &mut yes } else { &mut no }) += 1;
+        let operations = random_history(&rng);
+        let expected = is_linearizable_by_values(&operations);
+        let describe_history = || describe::operations(&operations);
+        let keys = group_by_key(&operations);
+        assert_eq!(passed(&wgl::check(&keys, &CheckLimits::default())), expected, "B{}", describe_history());
+        assert_eq!(
+            passed(&porcupine::check(&keys, &CheckLimits::default())),
+            expected,
+            "C{}",
+            describe_history()
+        );
+        *(if expected { &mut linearizable } else { &mut not_linearizable }) += 1;
     }
-    assert!(yes > 2_000 && no > 2_000, "one-sided: {yes} pass, {no} do not");
+    assert!(
+        linearizable > 2_000 && not_linearizable > 2_000,
+        "one-sided: {linearizable} pass, {not_linearizable} do not"
+    );
 }
 
 /// A few operations on one key; some histories are broken on purpose, some by a changed answer or time.
-fn small(seed: u64) -> Vec<Operation> {
+fn small_history(seed: u64) -> Vec<Operation> {
     let rng = Rng::new(seed);
-    let shape = Shape {
+    let shape = HistoryShape {
         operations: 4 + rng.index(4),
         clients: 1 + rng.index(3),
         keys: 1,
-        key_operations: 100,
-        logs: usize::from(rng.permille(300)),
+        operations_per_key: 100,
+        append_only_keys: usize::from(rng.permille(300)),
         shards: 1,
         unknown_per_mille: [0, 250][rng.index(2)],
         failed_per_mille: 30,
         moved_per_mille: 0,
     };
-    let how = Break::ALL[rng.index(Break::ALL.len())];
-    let numbers_only = matches!(how, Break::TwoOwners | Break::ConfigBack);
-    let broken = if rng.permille(300) && !numbers_only { broken(seed, &shape, how) } else { None };
+    let anomaly = Anomaly::ALL[rng.index(Anomaly::ALL.len())];
+    let metadata_only = matches!(anomaly, Anomaly::TwoOwners | Anomaly::ConfigRegression);
+    let broken =
+        if rng.permille(300) && !metadata_only { history_with_anomaly(seed, &shape, anomaly) } else { None };
     let mut operations = broken.unwrap_or_else(|| history(seed, &shape));
     if rng.permille(500) {
         tamper(&rng, &mut operations);
@@ -222,14 +241,14 @@ fn tamper(rng: &Rng, operations: &mut [Operation]) {
     let at = rng.index(operations.len());
     let other = operations[rng.index(operations.len())].clone();
     let op = &mut operations[at];
-    let (Outcome::Ok(answer), Outcome::Ok(other_answer)) = (&mut op.outcome, &other.outcome) else { return };
+    let (OpOutcome::Ok(reply), OpOutcome::Ok(other_reply)) = (&mut op.outcome, &other.outcome) else {
+        return;
+    };
     match rng.below(4) {
-        0 if op.action == Action::Get && other.action == Action::Get => *answer = other_answer.clone(),
-        1 if answer.version.is_some() => {
-            answer.version = answer.version.map(|version| version + rng.below(3))
-        }
-        2 if answer.version.is_some() => {
-            answer.version = answer.version.map(|version| version.saturating_sub(1))
+        0 if op.action == Action::Get && other.action == Action::Get => *reply = other_reply.clone(),
+        1 if reply.version.is_some() => reply.version = reply.version.map(|version| version + rng.below(3)),
+        2 if reply.version.is_some() => {
+            reply.version = reply.version.map(|version| version.saturating_sub(1))
         }
         3 => {
             let length = op.returned_ns.unwrap_or_default() - op.called_ns;
@@ -241,37 +260,51 @@ fn tamper(rng: &Rng, operations: &mut [Operation]) {
 }
 
 #[test]
-fn the_version_checker_agrees_with_brute_force() {
-    let (mut yes, mut no, mut lenient, mut by_d) = (0, 0, 0, 0);
+fn version_checker_agrees_with_brute_force() {
+    let (mut linearizable, mut not_linearizable, mut lenient, mut found_by_append) = (0, 0, 0, 0);
     for seed in 0..20_000 {
-        let operations = small(seed);
-        if that_say_something(&operations).len() > 9 {
+        let operations = small_history(seed);
+        if relevant_ops(&operations).len() > 9 {
             continue;
         }
-        let shown = || format!("seed {seed}{}", describe::operations(&operations));
-        let truth = by_versions(&operations);
-        let keys = by_key(&operations);
-        let verdict = versions::check(&keys, &Limits::default());
-        let unknown = operations.iter().any(|op| matches!(op.outcome, Outcome::Unknown { .. }));
-        assert!(!truth || verdict.holds(), "A flags what has an order: {:?} {}", verdict.violations, shown());
-        if !unknown && verdict.open.is_empty() {
-            assert_eq!(verdict.holds(), truth, "A {}", shown());
-        }
-        lenient += usize::from(!truth && verdict.holds());
-        let values = by_values(&operations);
-        assert!(values || !truth, "what has an order with versions has one without: {}", shown());
-        assert_eq!(holds(&search::check(&keys, &Limits::default())), values, "B {}", shown());
-        let appends = tokens::check(&keys);
+        let describe_history = || format!("seed {seed}{}", describe::operations(&operations));
+        let expected = is_linearizable_by_versions(&operations);
+        let keys = group_by_key(&operations);
+        let verdict = version::check(&keys, &CheckLimits::default());
+        let unknown = operations.iter().any(|op| matches!(op.outcome, OpOutcome::Unknown { .. }));
         assert!(
-            appends.holds() || !values,
+            !expected || verdict.passed(),
+            "A flags what has an order: {:?} {}",
+            verdict.violations,
+            describe_history()
+        );
+        if !unknown && verdict.undecided.is_empty() {
+            assert_eq!(verdict.passed(), expected, "A {}", describe_history());
+        }
+        lenient += usize::from(!expected && verdict.passed());
+        let values = is_linearizable_by_values(&operations);
+        assert!(
+            values || !expected,
+            "what has an order with versions has one without: {}",
+            describe_history()
+        );
+        assert_eq!(passed(&wgl::check(&keys, &CheckLimits::default())), values, "B {}", describe_history());
+        let appends = append::check(&keys);
+        assert!(
+            appends.passed() || !values,
             "D flags what has an order: {:?} {}",
             appends.violations,
-            shown()
+            describe_history()
         );
-        by_d += usize::from(!appends.holds());
-        *(if truth { &mut yes } else { &mut no }) += 1;
+        found_by_append += usize::from(!appends.passed());
+        *(if expected { &mut linearizable } else { &mut not_linearizable }) += 1;
     }
-    println!("{yes} have an order, {no} do not; of these A let {lenient} pass, D found {by_d}");
-    assert!(yes > 2_000 && no > 2_000, "one-sided: {yes} pass, {no} do not");
-    assert!(lenient * 20 < no, "too lenient: {lenient} of {no}");
+    println!(
+        "{linearizable} have an order, {not_linearizable} do not; of these A let {lenient} pass, D found {found_by_append}"
+    );
+    assert!(
+        linearizable > 2_000 && not_linearizable > 2_000,
+        "one-sided: {linearizable} pass, {not_linearizable} do not"
+    );
+    assert!(lenient * 20 < not_linearizable, "too lenient: {lenient} of {not_linearizable}");
 }

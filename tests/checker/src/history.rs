@@ -18,20 +18,20 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::text::Text;
+pub use crate::byte_string::ByteString;
 
 /// One line of a record.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(tag = "line", rename_all = "snake_case")]
-pub enum Line {
+pub enum HistoryLine {
     /// What was run.
-    Run(Run),
+    Run(RunInfo),
     /// An operation.
     Op(Operation),
     /// A fault.
     Fault(Fault),
     /// A node's word on its replicas.
-    View(View),
+    View(NodeView),
     /// Something worth a mark.
     Event(Event),
     /// A message between nodes.
@@ -39,23 +39,23 @@ pub enum Line {
     /// Something wrong.
     Violation(Violation),
     /// The end.
-    End(End),
+    End(RunEnd),
 }
 
 /// What was run, and how to run it again.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Run {
+pub struct RunInfo {
     /// `sim`, `wire` or `chaos`.
     pub kind: String,
     /// Its seed, if everything came from one.
     pub seed: Option<u64>,
     /// The command line that runs it again.
-    pub again: String,
+    pub command: String,
     /// The software's version, with the name of a planted bug if there is one.
     pub version: String,
     /// Choices that were drawn from the seed or given: nodes, groups, shards, latencies ...
     #[serde(default)]
-    pub choices: BTreeMap<String, String>,
+    pub params: BTreeMap<String, String>,
 }
 
 /// One operation of one client on one key.
@@ -65,16 +65,16 @@ pub struct Operation {
     /// of unknown outcome.
     pub client: u64,
     /// The key.
-    pub key: Text,
+    pub key: ByteString,
     /// What was asked.
     pub action: Action,
     /// When it was called: stamped before anything was sent.
     pub called_ns: u64,
-    /// When its outcome was known; none for [`Outcome::Unknown`].
+    /// When its outcome was known; none for [`OpOutcome::Unknown`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returned_ns: Option<u64>,
     /// What became of it.
-    pub outcome: Outcome,
+    pub outcome: OpOutcome,
 }
 
 /// What was asked.
@@ -86,12 +86,12 @@ pub enum Action {
     /// Write this value.
     Put {
         /// The value.
-        value: Text,
+        value: ByteString,
     },
     /// Add this to the value's end; an absent key counts as empty.
     Append {
         /// The suffix: a token that no other append of the run uses.
-        value: Text,
+        value: ByteString,
     },
     /// Remove the key.
     Delete,
@@ -100,7 +100,7 @@ pub enum Action {
         /// What the key must be.
         expected: Expected,
         /// What it shall be.
-        new: Option<Text>,
+        new: Option<ByteString>,
     },
 }
 
@@ -111,7 +111,7 @@ pub enum Expected {
     /// Not there.
     Absent,
     /// Exactly this value.
-    Value(Text),
+    Value(ByteString),
     /// Exactly this version.
     Version(u64),
 }
@@ -119,27 +119,27 @@ pub enum Expected {
 /// What became of an operation.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
+pub enum OpOutcome {
     /// It was done, and this was the answer.
-    Ok(Answer),
+    Ok(OpReply),
     /// It was certainly not done, now or later.
     Fail {
         /// Why, in a word or a line.
-        why: String,
+        reason: String,
     },
     /// Nobody knows; it may still be done later, once.
     Unknown {
         /// Why, in a word or a line.
-        why: String,
+        reason: String,
     },
 }
 
 /// The answer to an operation that was done.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-pub struct Answer {
+pub struct OpReply {
     /// For a get: the value; none: no such key. Nothing for other actions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub value: Option<Text>,
+    pub value: Option<ByteString>,
     /// For a delete: whether the key was there. For a swap: whether it was written. True for the rest.
     pub done: bool,
     /// The key's version after a change or at a read; an absent key answers its shard's counter.
@@ -173,7 +173,7 @@ pub struct Fault {
 
 /// What one node said of its replicas at one moment.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct View {
+pub struct NodeView {
     /// When it was asked; the answer came before the next line of this node.
     pub at_ns: u64,
     /// The node.
@@ -195,7 +195,7 @@ pub struct ReplicaView {
     pub role: String,
     /// The number of its opening: another one once its node opened it again.
     #[serde(default)]
-    pub opening: u64,
+    pub open_id: u64,
     /// Its term.
     pub term: u64,
     /// The last applied index.
@@ -214,7 +214,7 @@ pub struct ReplicaView {
     /// The shards it has, whatever their phase.
     pub shards: Vec<ShardView>,
     /// How many old owners' duties are left.
-    pub debts: u64,
+    pub pending_source_gcs: u64,
     /// The freezes in force: while there is any, the group is read-only.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub freezes: Vec<FreezeView>,
@@ -237,7 +237,7 @@ pub struct FreezeView {
     pub writes: u64,
     /// Whether the same replica says that it was thawed for good.
     #[serde(default)]
-    pub over: bool,
+    pub thawed: bool,
 }
 
 /// A cloud migration, as a replica of the controller remembers it.
@@ -254,7 +254,7 @@ pub struct JobView {
     /// Whether a group may still be read-only because of it.
     pub frozen: bool,
     /// How many things are left to tidy up.
-    pub owed: u64,
+    pub pending_cleanups: u64,
     /// Its owner's epoch.
     pub epoch: u64,
     /// Why it failed, in a word.
@@ -320,7 +320,7 @@ pub struct Message {
     /// Who was to get it; 0: a client.
     pub to: u64,
     /// What it was: the method, and what is worth knowing of its content.
-    pub what: String,
+    pub description: String,
 }
 
 /// Something wrong.
@@ -329,17 +329,17 @@ pub struct Violation {
     /// When it was seen.
     pub at_ns: u64,
     /// Who saw it: `I4`, `A`, `B`, `C`, `D`, `panic`, `liveness`, `floor` ...
-    pub by: String,
+    pub check: String,
     /// What is wrong, in words that name the things involved.
-    pub what: String,
+    pub message: String,
     /// The key, if it is about one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub key: Option<Text>,
+    pub key: Option<ByteString>,
 }
 
 /// The end of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct End {
+pub struct RunEnd {
     /// When.
     pub at_ns: u64,
     /// When faults stopped and liveness began; none: there was no such phase.

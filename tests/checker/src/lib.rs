@@ -1,5 +1,7 @@
 //! Records of runs, the checkers that judge them, invariants, and the report page.
 
+mod append;
+pub mod byte_string;
 mod check;
 pub mod describe;
 #[cfg(test)]
@@ -9,17 +11,15 @@ pub mod generate;
 pub mod history;
 pub mod invariants;
 mod keys;
+mod model;
+pub mod offline;
 mod porcupine;
 pub mod read;
-pub mod recorded;
 pub mod report;
-mod search;
 pub mod sometimes;
-pub mod text;
-mod tokens;
-mod value;
 mod verdict;
-mod versions;
+mod version;
+mod wgl;
 
-pub use check::{Verdicts, judge, judge_within, undecided};
-pub use verdict::{Limits, Verdict};
+pub use check::{Verdicts, check_enough_decided, check_history, check_history_with_limits};
+pub use verdict::{CheckLimits, Verdict};

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, Read};
 
-use crate::history::Line;
+use crate::history::HistoryLine;
 
 /// The longest line of a record: well above the largest value with every byte escaped.
 pub const LINE_BYTES_MAX: u64 = 32 << 20;
@@ -26,7 +26,7 @@ pub enum ReadError {
     },
     /// It is no line of a record.
     #[error("line {line} is no line of a record: {source}")]
-    Bad {
+    Malformed {
         /// From 1.
         line: u64,
         /// Why.
@@ -34,14 +34,14 @@ pub enum ReadError {
     },
     /// The last line stops in its middle, as it does when the writer was killed.
     #[error("line {line} is cut off: the record was not written to its end")]
-    CutOff {
+    Truncated {
         /// From 1.
         line: u64,
     },
 }
 
 /// The lines of a record. Empty ones are passed over; after an error there are no more.
-pub fn lines(input: impl BufRead) -> impl Iterator<Item = Result<Line, ReadError>> {
+pub fn lines(input: impl BufRead) -> impl Iterator<Item = Result<HistoryLine, ReadError>> {
     Lines { input, line: 0, done: false }
 }
 
@@ -52,7 +52,7 @@ struct Lines<R> {
 }
 
 impl<R: BufRead> Lines<R> {
-    fn read(&mut self) -> Result<Option<Line>, ReadError> {
+    fn read(&mut self) -> Result<Option<HistoryLine>, ReadError> {
         let mut bytes = Vec::new();
         loop {
             bytes.clear();
@@ -75,17 +75,18 @@ impl<R: BufRead> Lines<R> {
 }
 
 /// An operation alone, without its `line`, is one as well: so a history needs nothing else.
-fn parse(line: u64, bytes: &[u8]) -> Result<Line, ReadError> {
+fn parse(line: u64, bytes: &[u8]) -> Result<HistoryLine, ReadError> {
     let parsed = serde_json::from_slice(bytes);
-    let parsed = parsed.or_else(|why| serde_json::from_slice(bytes).map(Line::Op).map_err(|_| why));
+    let parsed =
+        parsed.or_else(|error| serde_json::from_slice(bytes).map(HistoryLine::Op).map_err(|_| error));
     parsed.map_err(|source| match source.is_eof() && !bytes.ends_with(b"\n") {
-        true => ReadError::CutOff { line },
-        false => ReadError::Bad { line, source },
+        true => ReadError::Truncated { line },
+        false => ReadError::Malformed { line, source },
     })
 }
 
 impl<R: BufRead> Iterator for Lines<R> {
-    type Item = Result<Line, ReadError>;
+    type Item = Result<HistoryLine, ReadError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.done {
@@ -100,33 +101,30 @@ impl<R: BufRead> Iterator for Lines<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::End;
+    use crate::history::RunEnd;
 
     fn read(text: &str) -> (usize, String) {
         let all: Vec<_> = lines(text.as_bytes()).collect();
-        let trouble = all.iter().find_map(|line| line.as_ref().err()).map(ReadError::to_string);
-        (all.iter().filter(|line| line.is_ok()).count(), trouble.unwrap_or_default())
+        let error = all.iter().find_map(|line| line.as_ref().err()).map(ReadError::to_string);
+        (all.iter().filter(|line| line.is_ok()).count(), error.unwrap_or_default())
     }
 
     #[test]
-    fn trouble_is_named_by_its_line() {
-        let end = serde_json::to_string(&Line::End(End::default())).expect("a line");
+    fn errors_report_line_number() {
+        let end = serde_json::to_string(&HistoryLine::End(RunEnd::default())).expect("a line");
         assert_eq!(read(&format!("{end}\n\n{end}")), (2, String::new()));
         assert_eq!(read(""), (0, String::new()));
-        let (good, trouble) = read(&format!("{end}\n\n{{\"line\":\"op\"}}\n{end}\n"));
-        assert!(
-            good == 1 && trouble.starts_with("line 3 is no line of a record: missing field"),
-            "{trouble}"
-        );
+        let (good, error) = read(&format!("{end}\n\n{{\"line\":\"op\"}}\n{end}\n"));
+        assert!(good == 1 && error.starts_with("line 3 is no line of a record: missing field"), "{error}");
         let op =
             r#"{"client":1,"key":"k","action":{"do":"get"},"called_ns":1,"outcome":{"unknown":{"why":""}}}"#;
         assert_eq!(read(op), (1, String::new()), "an operation alone");
-        let (good, trouble) = read(&format!("{end}\n{}", &end[..end.len() / 2]));
-        assert_eq!((good, &trouble[..]), (1, "line 2 is cut off: the record was not written to its end"));
+        let (good, error) = read(&format!("{end}\n{}", &end[..end.len() / 2]));
+        assert_eq!((good, &error[..]), (1, "line 2 is cut off: the record was not written to its end"));
     }
 
     #[test]
-    fn a_line_without_end_costs_bounded_memory() {
+    fn endless_line_uses_bounded_memory() {
         let endless = io::BufReader::new(io::repeat(b' '));
         assert!(matches!(lines(endless).next(), Some(Err(ReadError::TooLong { line: 1 }))));
     }

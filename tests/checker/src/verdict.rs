@@ -2,27 +2,27 @@
 
 use std::time::Duration;
 
+use crate::byte_string::ByteString;
 use crate::history::{Operation, Violation};
-use crate::text::Text;
 
 /// The verdict of one checker.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Verdict {
     /// Its letter.
-    pub by: &'static str,
+    pub checker: &'static str,
     /// How many keys it judged.
     pub keys: usize,
     /// Keys that it could not judge, wholly or in part, each with the reason.
-    pub open: Vec<(Text, String)>,
+    pub undecided: Vec<(ByteString, String)>,
     /// What is wrong; empty: nothing was found.
     pub violations: Vec<Violation>,
     /// How long it took, for people.
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
 /// What the checkers may assume and spend.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Limits {
+pub struct CheckLimits {
     /// How many shards there are, if it is known: then versions are compared between the keys of a shard.
     pub shards: Option<u32>,
     /// The most operations on one key that the searching checkers (B and C) take on.
@@ -35,7 +35,7 @@ pub struct Limits {
     pub search_time_max: Duration,
 }
 
-impl Default for Limits {
+impl Default for CheckLimits {
     fn default() -> Self {
         Self {
             shards: None,
@@ -49,38 +49,43 @@ impl Default for Limits {
 
 impl Verdict {
     /// A verdict with nothing in it.
-    pub(crate) fn new(by: &'static str) -> Self {
-        Self { by, ..Self::default() }
+    pub(crate) fn new(checker: &'static str) -> Self {
+        Self { checker, ..Self::default() }
     }
 
     /// Whether nothing wrong was found.
-    pub fn holds(&self) -> bool {
+    pub fn passed(&self) -> bool {
         self.violations.is_empty()
     }
 
     /// Notes something wrong with a key, seen at this operation.
-    pub(crate) fn wrong(&mut self, op: &Operation, what: String) {
+    pub(crate) fn add_violation(&mut self, op: &Operation, message: String) {
         let at_ns = op.returned_ns.unwrap_or(op.called_ns);
-        let what = format!("key {}: {what}", op.key);
-        self.violations.push(Violation { at_ns, by: self.by.to_owned(), what, key: Some(op.key.clone()) });
+        let message = format!("key {}: {message}", op.key);
+        self.violations.push(Violation {
+            at_ns,
+            check: self.checker.to_owned(),
+            message,
+            key: Some(op.key.clone()),
+        });
     }
 
     /// Notes that a key stays open.
-    pub(crate) fn leave(&mut self, key: &Text, why: impl Into<String>) {
-        self.open.push((key.clone(), why.into()));
+    pub(crate) fn add_undecided(&mut self, key: &ByteString, reason: impl Into<String>) {
+        self.undecided.push((key.clone(), reason.into()));
     }
 }
 
 impl std::fmt::Display for Verdict {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { by, keys, open, violations, .. } = self;
+        let Self { checker, keys, undecided, violations, .. } = self;
         match violations.len() {
-            0 => write!(f, "{by}: holds, {keys} keys judged")?,
-            1 => write!(f, "{by}: VIOLATED, {keys} keys judged")?,
-            more => write!(f, "{by}: VIOLATED {more} times, {keys} keys judged")?,
+            0 => write!(f, "{checker}: holds, {keys} keys judged")?,
+            1 => write!(f, "{checker}: VIOLATED, {keys} keys judged")?,
+            more => write!(f, "{checker}: VIOLATED {more} times, {keys} keys judged")?,
         }
-        if !open.is_empty() {
-            write!(f, ", {} left open", open.len())?;
+        if !undecided.is_empty() {
+            write!(f, ", {} left open", undecided.len())?;
         }
         Ok(())
     }

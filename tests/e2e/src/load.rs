@@ -4,47 +4,47 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flotilla_checker::history::{Action, Answer, Expected, Operation, Outcome as Heard, Text};
-use flotilla_client::{Cas, Client, ClientError, Written};
+use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome as Heard, OpReply, Operation};
+use flotilla_client::{CasResult, Client, ClientError, WriteResult};
 use rand::Rng;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
-use crate::oracle::{History, Outcome, sent};
+use crate::oracle::{AppendHistory, AppendOutcome, encode_token};
 
 /// Between two appends of one appender: ten of them still make thousands, and leave the machine to the cluster.
-const PAUSE: Duration = Duration::from_millis(3);
+const OPERATION_INTERVAL: Duration = Duration::from_millis(3);
 
 /// Appenders at work, each with a client and a key of its own.
 pub struct Appenders {
     stop: CancellationToken,
     acked: Arc<AtomicU64>,
-    tasks: JoinSet<(String, History)>,
+    tasks: JoinSet<(String, AppendHistory)>,
 }
 
 /// What the appenders were promised, by key.
-pub type Histories = Vec<(String, History)>;
+pub type AppendHistories = Vec<(String, AppendHistory)>;
 
 impl Appenders {
     /// Starts so many; they go on until they are stopped.
     pub async fn start(cluster: &Cluster, count: usize) -> Self {
-        let keys = (0..count).map(|at| format!("appender-{at}"));
-        Self::start_on(cluster, keys, PAUSE).await
+        let keys = (0..count).map(|index| format!("appender-{index}"));
+        Self::start_on_keys(cluster, keys, OPERATION_INTERVAL).await
     }
 
     /// Starts one for each key, with this pause between two of its appends.
-    pub async fn start_on(
+    pub async fn start_on_keys(
         cluster: &Cluster,
         keys: impl IntoIterator<Item = String>,
-        pause: Duration,
+        interval: Duration,
     ) -> Self {
         let stop = CancellationToken::new();
         let acked = Arc::<AtomicU64>::default();
         let mut tasks = JoinSet::new();
         for key in keys {
-            let appender = Appender { client: cluster.client().await, key, pause };
+            let appender = Appender { client: cluster.client().await, key, interval };
             tasks.spawn(appender.run(stop.clone(), acked.clone()));
         }
         Self { stop, acked, tasks }
@@ -56,13 +56,13 @@ impl Appenders {
     }
 
     /// Waits until so many more appends have been acknowledged: there is traffic, and it gets through.
-    pub async fn more(&self, count: u64) {
-        let wanted = self.acked() + count;
-        let until = Instant::now() + Duration::from_secs(60);
-        while self.acked() < wanted {
+    pub async fn wait_for_acks(&self, count: u64) {
+        let expected = self.acked() + count;
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while self.acked() < expected {
             let (acked, count) = (self.acked(), count);
             assert!(
-                Instant::now() < until,
+                Instant::now() < deadline,
                 "{acked} appends acknowledged, {count} more were expected within 60 s"
             );
             sleep(Duration::from_millis(10)).await;
@@ -70,176 +70,180 @@ impl Appenders {
     }
 
     /// Stops them and gives what they noted.
-    pub async fn stop(self) -> Histories {
+    pub async fn stop(self) -> AppendHistories {
         self.stop.cancel();
         self.tasks.join_all().await
     }
 
     /// Stops them, reads their keys and judges: every acknowledged append is there once and in order.
-    pub async fn stop_and_judge(self, client: &Client) {
+    pub async fn stop_and_verify(self, client: &Client) {
         let histories = self.stop().await;
-        let acked: usize = histories.iter().map(|(_, history)| history.count(Outcome::Acked)).sum();
-        let unknown: usize = histories.iter().map(|(_, history)| history.count(Outcome::Unknown)).sum();
+        let acked: usize = histories.iter().map(|(_, history)| history.count(AppendOutcome::Acked)).sum();
+        let unknown: usize = histories.iter().map(|(_, history)| history.count(AppendOutcome::Unknown)).sum();
         println!("{} appenders: {acked} appends acknowledged, {unknown} of unknown outcome", histories.len());
-        judge(client, &histories).await;
+        verify_appends(client, &histories).await;
     }
 }
 
 /// Reads the appenders' keys and judges them.
-pub async fn judge(client: &Client, histories: &Histories) {
+pub async fn verify_appends(client: &Client, histories: &AppendHistories) {
     for (key, history) in histories {
-        assert!(history.count(Outcome::Acked) > 0, "{key}: nothing was acknowledged, so this proves nothing");
+        assert!(
+            history.count(AppendOutcome::Acked) > 0,
+            "{key}: nothing was acknowledged, so this proves nothing"
+        );
         let found = client.get(key.clone()).await.unwrap_or_else(|error| panic!("get {key}: {error}"));
         let value = found.map(|found| found.value).unwrap_or_default();
-        history.verdict(&value).unwrap_or_else(|why| panic!("{key}: {why}"));
+        history.verify(&value).unwrap_or_else(|reason| panic!("{key}: {reason}"));
     }
 }
 
 struct Appender {
     client: Client,
     key: String,
-    pause: Duration,
+    interval: Duration,
 }
 
 impl Appender {
-    async fn run(self, stop: CancellationToken, acked: Arc<AtomicU64>) -> (String, History) {
-        let Self { client, key, pause } = self;
-        let mut history = History::default();
-        for at in 0.. {
+    async fn run(self, stop: CancellationToken, acked: Arc<AtomicU64>) -> (String, AppendHistory) {
+        let Self { client, key, interval } = self;
+        let mut history = AppendHistory::default();
+        for index in 0.. {
             if stop.is_cancelled() {
                 break;
             }
-            let token = format!("{key}.{at}");
-            let outcome = match client.append(key.clone(), sent(&token)).await {
-                Ok(_) => Outcome::Acked,
-                Err(error) if error.is_indeterminate() => Outcome::Unknown,
-                Err(_) => Outcome::Refused,
+            let token = format!("{key}.{index}");
+            let outcome = match client.append(key.clone(), encode_token(&token)).await {
+                Ok(_) => AppendOutcome::Acked,
+                Err(error) if error.is_indeterminate() => AppendOutcome::Unknown,
+                Err(_) => AppendOutcome::Refused,
             };
-            if outcome == Outcome::Acked {
+            if outcome == AppendOutcome::Acked {
                 acked.fetch_add(1, Ordering::Relaxed);
             }
-            history.note(token, outcome);
-            sleep(pause).await;
+            history.record(token, outcome);
+            sleep(interval).await;
         }
         (key, history)
     }
 }
 
 /// Clients that read and write a few shared keys at random, until stopped; gives everything they did and heard.
-pub struct Sharers {
+pub struct RandomClients {
     stop: CancellationToken,
     tasks: JoinSet<Vec<Operation>>,
 }
 
-impl Sharers {
-    /// Starts so many clients on these keys. Each does at most `each` operations: the judge's work grows with them.
-    pub async fn start(cluster: &Cluster, clients: usize, keys: &[String], each: usize) -> Self {
+impl RandomClients {
+    /// Starts so many clients on these keys. Each does at most `ops_per_client` operations: the judge's work grows with them.
+    pub async fn start(cluster: &Cluster, clients: usize, keys: &[String], ops_per_client: usize) -> Self {
         let stop = CancellationToken::new();
-        let began = Instant::now();
+        let started = Instant::now();
         let mut tasks = JoinSet::new();
         for id in 0..clients {
-            let sharer = Sharer { client: cluster.client().await, id, began, keys: keys.to_vec() };
-            tasks.spawn(sharer.run(each, stop.clone()));
+            let random_client =
+                RandomClient { client: cluster.client().await, id, started, keys: keys.to_vec() };
+            tasks.spawn(random_client.run(ops_per_client, stop.clone()));
         }
         Self { stop, tasks }
     }
 
     /// Waits until every client has done its share.
-    pub async fn done(self) -> Vec<Operation> {
+    pub async fn join(self) -> Vec<Operation> {
         self.tasks.join_all().await.concat()
     }
 
     /// Stops them early.
     pub async fn stop(self) -> Vec<Operation> {
         self.stop.cancel();
-        self.done().await
+        self.join().await
     }
 }
 
-struct Sharer {
+struct RandomClient {
     client: Client,
     id: usize,
-    began: Instant,
+    started: Instant,
     keys: Vec<String>,
 }
 
-impl Sharer {
-    async fn run(self, each: usize, stop: CancellationToken) -> Vec<Operation> {
+impl RandomClient {
+    async fn run(self, ops_per_client: usize, stop: CancellationToken) -> Vec<Operation> {
         let mut history = Vec::new();
         // What this client saw last, so that some of its swaps fit.
-        let mut seen: Option<Text> = None;
-        for at in 0..each {
+        let mut last_read: Option<ByteString> = None;
+        for index in 0..ops_per_client {
             if stop.is_cancelled() {
                 break;
             }
-            let (key, dice) = {
+            let (key, roll) = {
                 let mut rng = rand::rng();
                 (self.keys[rng.random_range(0..self.keys.len())].clone(), rng.random_range(0..100))
             };
-            let action = action(dice, format!("{}.{at};", self.id), &seen);
-            let operation = self.one(key, action).await;
-            if let (Action::Get, Heard::Ok(answer)) = (&operation.action, &operation.outcome) {
-                seen.clone_from(&answer.value);
+            let action = choose_action(roll, format!("{}.{index};", self.id), &last_read);
+            let operation = self.run_operation(key, action).await;
+            if let (Action::Get, Heard::Ok(response)) = (&operation.action, &operation.outcome) {
+                last_read.clone_from(&response.value);
             }
             history.push(operation);
-            sleep(PAUSE).await;
+            sleep(OPERATION_INTERVAL).await;
         }
         history
     }
 
     /// Does one operation and writes down what was heard.
-    async fn one(&self, key: String, action: Action) -> Operation {
+    async fn run_operation(&self, key: String, action: Action) -> Operation {
         let called_ns = self.now();
-        let answer = self.ask(key.clone(), &action).await;
+        let response = self.execute(key.clone(), &action).await;
         let returned_ns = Some(self.now());
-        let (returned_ns, outcome) = match answer {
-            Ok(answer) => (returned_ns, Heard::Ok(answer)),
-            Err(error) if error.is_indeterminate() => (None, Heard::Unknown { why: error.to_string() }),
-            Err(error) => (returned_ns, Heard::Fail { why: error.to_string() }),
+        let (returned_ns, outcome) = match response {
+            Ok(response) => (returned_ns, Heard::Ok(response)),
+            Err(error) if error.is_indeterminate() => (None, Heard::Unknown { reason: error.to_string() }),
+            Err(error) => (returned_ns, Heard::Fail { reason: error.to_string() }),
         };
         Operation { client: self.id as u64, key: key.into(), action, called_ns, returned_ns, outcome }
     }
 
     fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).expect("a test ends within centuries")
+        u64::try_from(self.started.elapsed().as_nanos()).expect("a test ends within centuries")
     }
 
-    async fn ask(&self, key: String, action: &Action) -> Result<Answer, ClientError> {
+    async fn execute(&self, key: String, action: &Action) -> Result<OpReply, ClientError> {
         match action {
             Action::Get => {
                 let read = self.client.read(key).await?;
-                let (value, version) = (read.value.map(Text), Some(read.version));
-                Ok(Answer { value, done: true, version, config: Some(read.config), gid: Some(read.gid) })
+                let (value, version) = (read.value.map(ByteString), Some(read.version));
+                Ok(OpReply { value, done: true, version, config: Some(read.config), gid: Some(read.gid) })
             }
-            Action::Put { value } => Ok(written(self.client.put(key, value.0.clone()).await?)),
-            Action::Append { value } => Ok(written(self.client.append(key, value.0.clone()).await?)),
-            Action::Delete => Ok(self.client.delete(key).await?.map(written).unwrap_or_default()),
+            Action::Put { value } => Ok(write_response(self.client.put(key, value.0.clone()).await?)),
+            Action::Append { value } => Ok(write_response(self.client.append(key, value.0.clone()).await?)),
+            Action::Delete => Ok(self.client.delete(key).await?.map(write_response).unwrap_or_default()),
             Action::Swap { expected, new } => {
-                let (expected, new) = (wanted(expected), new.as_ref().map(|text| text.0.clone()));
+                let (expected, new) = (to_client_expected(expected), new.as_ref().map(|text| text.0.clone()));
                 Ok(match self.client.compare_and_set(key, expected, new).await? {
-                    Cas::Done(done) => written(done),
-                    Cas::Failed { version } => Answer { version: Some(version), ..Answer::default() },
+                    CasResult::Done(done) => write_response(done),
+                    CasResult::Failed { version } => OpReply { version: Some(version), ..OpReply::default() },
                 })
             }
         }
     }
 }
 
-fn action(dice: u32, word: String, seen: &Option<Text>) -> Action {
-    let value = Text::from(word);
-    match dice {
+fn choose_action(roll: u32, text: String, last_read: &Option<ByteString>) -> Action {
+    let value = ByteString::from(text);
+    match roll {
         0..40 => Action::Get,
         40..70 => Action::Append { value },
         70..85 => Action::Put { value },
         85..90 => Action::Delete,
         _ => {
-            let expected = seen.clone().map_or(Expected::Absent, Expected::Value);
+            let expected = last_read.clone().map_or(Expected::Absent, Expected::Value);
             Action::Swap { expected, new: Some(value) }
         }
     }
 }
 
-fn wanted(expected: &Expected) -> flotilla_client::Expected {
+fn to_client_expected(expected: &Expected) -> flotilla_client::Expected {
     match expected {
         Expected::Absent => flotilla_client::Expected::Absent,
         Expected::Value(text) => flotilla_client::Expected::Value(text.0.clone()),
@@ -247,7 +251,7 @@ fn wanted(expected: &Expected) -> flotilla_client::Expected {
     }
 }
 
-fn written(written: Written) -> Answer {
-    let Written { version, config, gid } = written;
-    Answer { value: None, done: true, version: Some(version), config: Some(config), gid: Some(gid) }
+fn write_response(write_response: WriteResult) -> OpReply {
+    let WriteResult { version, config, gid } = write_response;
+    OpReply { value: None, done: true, version: Some(version), config: Some(config), gid: Some(gid) }
 }

@@ -11,7 +11,7 @@ impl<'a> Choices<'a> {
     }
 
     /// The next byte; none: the input is used up.
-    pub fn next(&mut self) -> Option<u8> {
+    pub fn next_byte(&mut self) -> Option<u8> {
         let (first, rest) = self.0.split_first()?;
         self.0 = rest;
         Some(*first)
@@ -19,7 +19,7 @@ impl<'a> Choices<'a> {
 
     /// A byte, 0 at the end.
     pub fn byte(&mut self) -> u8 {
-        self.next().unwrap_or(0)
+        self.next_byte().unwrap_or(0)
     }
 
     /// One of `0..bound`.
@@ -46,26 +46,26 @@ impl<'a> Choices<'a> {
     }
 
     /// The input cut into pieces, each behind its length in two bytes.
-    pub fn pieces(bytes: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    pub fn split_frames(bytes: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         let mut rest = bytes;
         std::iter::from_fn(move || {
             let (length, after) = rest.split_first_chunk::<2>()?;
             let length = usize::from(u16::from_le_bytes(*length)).min(after.len());
-            let (piece, after) = after.split_at(length);
+            let (frame, after) = after.split_at(length);
             rest = after;
-            Some(piece)
+            Some(frame)
         })
     }
 }
 
 /// The pieces as one input again.
-pub fn join(pieces: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
-    let mut all = Vec::new();
-    for piece in pieces {
-        let piece = piece.as_ref();
-        let length = u16::try_from(piece.len()).expect("pieces of an example are short");
-        all.extend_from_slice(&length.to_le_bytes());
-        all.extend_from_slice(piece);
+pub fn join_frames(frames: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
+    let mut joined = Vec::new();
+    for frame in frames {
+        let frame = frame.as_ref();
+        let length = u16::try_from(frame.len()).expect("pieces of an example are short");
+        joined.extend_from_slice(&length.to_le_bytes());
+        joined.extend_from_slice(frame);
     }
-    all
+    joined
 }

@@ -8,7 +8,7 @@ use flotilla_shardkv::api::{Command, Query, TransferCursor};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, Wire};
 
 use super::choices::Choices;
-use flotilla_shardkv_testkit::world::Group;
+use flotilla_shardkv_testkit::cluster::Group;
 
 /// Longer inputs show nothing that shorter ones do not.
 const COMMANDS_MAX: usize = 40;
@@ -19,14 +19,14 @@ pub fn run(data: &[u8]) {
     if data.len() > BYTES_MAX {
         return;
     }
-    let mut group = group();
-    for piece in Choices::pieces(data).take(COMMANDS_MAX) {
-        let Ok(command) = Command::decode_from(Bytes::copy_from_slice(piece)) else { continue };
+    let mut group = new_group();
+    for frame in Choices::split_frames(data).take(COMMANDS_MAX) {
+        let Ok(command) = Command::decode_from(Bytes::copy_from_slice(frame)) else { continue };
         // Nested so deeply that the log could not hold it: the node refuses it before the log.
         if Command::decode_from(command.to_bytes()).is_err() {
             continue;
         }
-        questions(&group, &command, piece);
+        run_queries(&group, &command, frame);
         if let Some(kind) = command.kind {
             group.commit(kind);
         }
@@ -34,20 +34,20 @@ pub fn run(data: &[u8]) {
 }
 
 // Small bounds, so that short inputs reach them; shard 1 comes at configuration 2 and shard 2 goes.
-fn group() -> Group {
+fn new_group() -> Group {
     let mut options = Options::new(GroupId(1), ConfigNum(1), 3);
     options.limits.session_rows_max = 3;
     options.limits.session_window_ms = 4;
     options.limits.expire_keys_max = 1;
     let mut group = Group::new(options);
-    group.commit(Kind::Adopt(ShardConfig { num: 1, shards: vec![1, 2, 1] }));
-    group.commit(Kind::Adopt(ShardConfig { num: 2, shards: vec![1, 1, 2] }));
+    group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 2, 1] }));
+    group.commit(Kind::Reconfigure(ShardConfig { num: 2, shards: vec![1, 1, 2] }));
     group
 }
 
 // What a peer or a client could ask with the same bytes.
-fn questions(group: &Group, command: &Command, piece: &[u8]) {
-    let mut choices = Choices::new(piece);
+fn run_queries(group: &Group, command: &Command, frame: &[u8]) {
+    let mut choices = Choices::new(frame);
     let shard = ShardId(choices.below(4) as u32);
     let (seal, bytes_max, now_ms) = (choices.flag(), choices.index(256), choices.below(16));
     let key = Bytes::copy_from_slice(choices.slice(8));

@@ -11,36 +11,38 @@ pub fn run(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
     let bytes = Bytes::copy_from_slice(body);
     match kind % 6 {
-        0 => key(&bytes),
-        1 => same(DataRow::decode(&bytes).map(|row| row.encode()), &bytes),
-        2 => same(SessionRow::decode(&bytes).map(|row| row.encode()), &bytes),
-        3 => same(ChangeRow::decode(&bytes).map(|row| row.encode()), &bytes),
-        4 => state(bytes),
-        _ => group(bytes),
+        0 => check_key(&bytes),
+        1 => assert_round_trip(DataRow::decode(&bytes).map(|row| row.encode()), &bytes),
+        2 => assert_round_trip(SessionRow::decode(&bytes).map(|row| row.encode()), &bytes),
+        3 => assert_round_trip(ChangeRow::decode(&bytes).map(|row| row.encode()), &bytes),
+        4 => check_shard_state(bytes),
+        _ => check_group_row(bytes),
     }
 }
 
-fn same(encoded: Option<Vec<u8>>, bytes: &Bytes) {
+fn assert_round_trip(encoded: Option<Vec<u8>>, bytes: &Bytes) {
     assert!(encoded.is_none_or(|encoded| encoded == *bytes), "a row encodes to other bytes: {bytes:02x?}");
 }
 
-fn key(bytes: &Bytes) {
+fn check_key(bytes: &Bytes) {
     let decoded = RowKey::decode(bytes);
     let prefix = RowKey::prefix_of(bytes);
-    if let Some(RowKey::Data { prefix: of, .. } | RowKey::Session { prefix: of, .. }) = &decoded {
-        assert_eq!(prefix, Some(*of), "a row's prefix is in its key");
-        assert!(bytes.starts_with(&of.encode()));
+    if let Some(RowKey::Data { prefix: key_prefix, .. } | RowKey::Session { prefix: key_prefix, .. }) =
+        &decoded
+    {
+        assert_eq!(prefix, Some(*key_prefix), "a row's prefix is in its key");
+        assert!(bytes.starts_with(&key_prefix.encode()));
     }
-    same(decoded.map(|key| key.encode()), bytes);
+    assert_round_trip(decoded.map(|key| key.encode()), bytes);
 }
 
-fn state(bytes: Bytes) {
+fn check_shard_state(bytes: Bytes) {
     let Ok(state) = ShardState::decode_from(bytes) else { return };
     assert_eq!(ShardState::decode_from(state.to_bytes()), Ok(state.clone()));
-    let _ = (state.serves(), state.moving_at(), state.shard_phase(true));
+    let _ = (state.is_serving(), state.move_config(), state.shard_phase(true));
 }
 
-fn group(bytes: Bytes) {
+fn check_group_row(bytes: Bytes) {
     let Ok(row) = GroupRow::decode_from(bytes) else { return };
     assert_eq!(GroupRow::decode_from(row.to_bytes()), Ok(row));
 }

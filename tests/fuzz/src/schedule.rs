@@ -4,9 +4,9 @@
 use flotilla_shardkv::api::op::{Expected, Kind as OpKind};
 
 use super::choices::Choices;
-use flotilla_shardkv_testkit::run::Run;
-use flotilla_shardkv_testkit::steps::{GROUPS, KEYS, SHARDS, Step, same_shard};
-use flotilla_shardkv_testkit::world;
+use flotilla_shardkv_testkit::cluster;
+use flotilla_shardkv_testkit::run::ScheduleRunner;
+use flotilla_shardkv_testkit::steps::{GROUPS, KEYS, SHARDS, Step, same_shard_batch};
 
 /// Longer schedules show nothing that shorter ones do not.
 const STEPS_MAX: usize = 400;
@@ -16,81 +16,87 @@ pub fn run(data: &[u8]) {
     let mut choices = Choices::new(data);
     let chunk_bytes = [1, 80, 1 << 20][choices.index(3)];
     let seal_when_bytes = [0, 100, 1 << 16][choices.index(3)];
-    let mut run = Run::new(chunk_bytes, seal_when_bytes);
-    run.step(Step::Adopt { gid: 0 });
+    let mut run = ScheduleRunner::new(chunk_bytes, seal_when_bytes);
+    run.step(Step::Reconfigure { gid: 0 });
     for _ in 0..STEPS_MAX {
-        let Some(kind) = choices.next() else { break };
-        run.step(step(kind, &mut choices));
+        let Some(kind) = choices.next_byte() else { break };
+        run.step(choose_step(kind, &mut choices));
     }
     run.heal();
 }
 
-fn step(kind: u8, choices: &mut Choices<'_>) -> Step {
+fn choose_step(kind: u8, choices: &mut Choices<'_>) -> Step {
     match kind % 22 {
-        0 | 1 => Step::Write { client: choices.below(3), gid: at(choices), op: op(choices) },
-        2 | 3 => Step::Retry { client: choices.below(3), gid: at(choices), back: choices.below(3) },
-        4 => Step::Read { gid: gid(choices), key: choices.index(KEYS.len()) },
-        5 => Step::Pass { ms: choices.below(40) },
-        6 => Step::Config { owners: (0..SHARDS).map(|_| gid(choices)).collect() },
-        7 => Step::Adopt { gid: choices.below(GROUPS + 1) },
-        8 => Step::Pull { gid: gid(choices), shard: shard(choices), lagging: choices.flag() },
+        0 | 1 => Step::Write {
+            client: choices.below(3),
+            gid: choose_gid_or_owner(choices),
+            op: choose_op(choices),
+        },
+        2 | 3 => {
+            Step::Retry { client: choices.below(3), gid: choose_gid_or_owner(choices), age: choices.below(3) }
+        }
+        4 => Step::Read { gid: choose_gid(choices), key: choices.index(KEYS.len()) },
+        5 => Step::AdvanceTime { ms: choices.below(40) },
+        6 => Step::Config { owners: (0..SHARDS).map(|_| choose_gid(choices)).collect() },
+        7 => Step::Reconfigure { gid: choices.below(GROUPS + 1) },
+        8 => Step::Pull { gid: choose_gid(choices), shard: choose_shard(choices), lagging: choices.flag() },
         9 => Step::Deliver { message: choices.byte().into() },
-        10 => Step::Seal { gid: gid(choices), shard: shard(choices) },
-        11 => Step::Delete { gid: gid(choices), answered: choices.flag() },
+        10 => Step::Seal { gid: choose_gid(choices), shard: choose_shard(choices) },
+        11 => Step::Delete { gid: choose_gid(choices), acknowledged: choices.flag() },
         12 => Step::LateDelete { index: choices.byte().into() },
         13 => Step::LateSeal { index: choices.byte().into() },
         14 => Step::LateAcknowledge { index: choices.byte().into() },
-        15 => Step::Restart { gid: gid(choices) },
-        16 => Step::Lag { gid: gid(choices) },
-        17 => Step::Sweep { gid: gid(choices) },
-        18 => Step::Expire { gid: gid(choices), shard: shard(choices) },
-        20 => Step::Freeze { gid: gid(choices), back: choices.below(3) },
-        21 => Step::Thaw { gid: gid(choices), back: choices.below(3) },
+        15 => Step::Restart { gid: choose_gid(choices) },
+        16 => Step::Lag { gid: choose_gid(choices) },
+        17 => Step::CollectGarbage { gid: choose_gid(choices) },
+        18 => Step::Expire { gid: choose_gid(choices), shard: choose_shard(choices) },
+        20 => Step::Freeze { gid: choose_gid(choices), age: choices.below(3) },
+        21 => Step::Thaw { gid: choose_gid(choices), age: choices.below(3) },
         _ => Step::Progress { index: choices.byte().into() },
     }
 }
 
-fn gid(choices: &mut Choices<'_>) -> u64 {
+fn choose_gid(choices: &mut Choices<'_>) -> u64 {
     1 + choices.below(GROUPS)
 }
 
 // 0: whichever group serves.
-fn at(choices: &mut Choices<'_>) -> u64 {
+fn choose_gid_or_owner(choices: &mut Choices<'_>) -> u64 {
     choices.below(8).saturating_sub(7 - GROUPS)
 }
 
-fn shard(choices: &mut Choices<'_>) -> u32 {
+fn choose_shard(choices: &mut Choices<'_>) -> u32 {
     u32::from(choices.byte()) % SHARDS
 }
 
-fn op(choices: &mut Choices<'_>) -> OpKind {
+fn choose_op(choices: &mut Choices<'_>) -> OpKind {
     match choices.byte() % 8 {
         7 => {
-            let many = 1 + choices.index(3);
-            same_shard((0..many).map(|_| single(choices)).collect())
+            let count = 1 + choices.index(3);
+            same_shard_batch((0..count).map(|_| choose_single_op(choices)).collect())
         }
-        _ => single(choices),
+        _ => choose_single_op(choices),
     }
 }
 
-fn single(choices: &mut Choices<'_>) -> OpKind {
+fn choose_single_op(choices: &mut Choices<'_>) -> OpKind {
     let kind = choices.byte();
     let key = KEYS[choices.index(KEYS.len())];
     match kind % 8 {
-        0 | 1 => world::append(key, choices.slice(3)),
-        2 => world::put(key, choices.slice(3), 0),
-        3 => world::put(key, choices.slice(3), 1 + choices.below(50)),
-        4 => world::delete(key),
-        5 => world::cas(key, None, choices.flag().then_some(&b"new"[..])),
-        6 => world::cas(key, Some(expected(choices)), choices.flag().then_some(&b"v"[..])),
-        _ => world::get(key),
+        0 | 1 => cluster::append(key, choices.slice(3)),
+        2 => cluster::put(key, choices.slice(3), 0),
+        3 => cluster::put(key, choices.slice(3), 1 + choices.below(50)),
+        4 => cluster::delete(key),
+        5 => cluster::cas(key, None, choices.flag().then_some(&b"new"[..])),
+        6 => cluster::cas(key, Some(choose_expected(choices)), choices.flag().then_some(&b"v"[..])),
+        _ => cluster::get(key),
     }
 }
 
-fn expected(choices: &mut Choices<'_>) -> Expected {
+fn choose_expected(choices: &mut Choices<'_>) -> Expected {
     if choices.flag() {
         Expected::Version(choices.below(20))
     } else {
-        Expected::Value(world::copy(choices.slice(3)))
+        Expected::Value(cluster::to_bytes(choices.slice(3)))
     }
 }

@@ -2,34 +2,35 @@
 
 use bytes::Bytes;
 use flotilla_cloud_migration::command as migrate;
-use flotilla_cloud_migration::{self as migration, File, Freeze, Record};
+use flotilla_cloud_migration::{self as migration, DumpFile, Job, JobFreeze};
 use flotilla_dump as dump;
 use flotilla_proto::raft_v1 as raft;
 use flotilla_proto::{ctrl_v1, kv_v1};
 use flotilla_shardctrler::api::command as ctrl;
-use flotilla_shardkv::api::command::{AtConfig, Kind, Reported, Seal, Tick, Write};
-use flotilla_shardkv::api::{Chunk, Command, Last, Row, TransferCursor, WriteId};
+use flotilla_shardkv::api::command::{Kind, MoveId, Seal, SettledReported, Tick, Write};
+use flotilla_shardkv::api::{Chunk, Command, FinalShardState, Row, TransferCursor, WriteId};
 use flotilla_shardkv::api::{freeze, restore};
 use flotilla_shardkv::rows::{RowKey, ShardPrefix};
 use flotilla_shardkv::values::{DataRow, SessionRow};
 use flotilla_types::{ClientId, ConfigNum, ShardConfig, ShardId, Wire};
 
-use super::choices::join;
+use super::choices::join_frames;
 use flotilla_shardctrler_testkit::{CLUSTER, bootstrap, register};
-use flotilla_shardkv_testkit::world;
+use flotilla_shardkv_testkit::cluster;
 
 /// Every example, with the name of its target.
 pub fn all() -> Vec<(&'static str, Vec<u8>)> {
-    let mut found = Vec::new();
-    found.extend(wire().into_iter().map(|input| ("wire", input)));
-    found.extend(rows().into_iter().map(|input| ("rows", input)));
-    found.extend(raft().into_iter().map(|input| ("raft", input)));
-    found.extend(log().into_iter().map(|input| ("log", input)));
-    found.push((
+    let mut examples = Vec::new();
+    examples.extend(wire_examples().into_iter().map(|input| ("wire", input)));
+    examples.extend(row_examples().into_iter().map(|input| ("rows", input)));
+    examples.extend(raft_examples().into_iter().map(|input| ("raft", input)));
+    examples.extend(log_examples().into_iter().map(|input| ("log", input)));
+    examples.push((
         "cursor",
-        flotilla_proto::cursor::Cursor { shard: 7, key: b"key".to_vec() }.encode().expect("short"),
+        flotilla_proto::cursor::ScanCursor { shard: 7, key: b"key".to_vec() }.encode().expect("short"),
     ));
-    found.push(("settings", b"heartbeat_ms = 100\nelection_min_ms = 300\nunsafe_no_fsync = true\n".to_vec()));
+    examples
+        .push(("settings", b"heartbeat_ms = 100\nelection_min_ms = 300\nunsafe_no_fsync = true\n".to_vec()));
     for text in [
         "\0a\tb\\\u{e9}",
         "\x01127.0.0.1:7101,7102, [::1]:3",
@@ -38,34 +39,42 @@ pub fn all() -> Vec<(&'static str, Vec<u8>)> {
         "\x04g1-i2-m3",
         "\x057",
     ] {
-        found.push(("text", text.as_bytes().to_vec()));
+        examples.push(("text", text.as_bytes().to_vec()));
     }
-    found.extend(history().into_iter().map(|line| ("history", line.as_bytes().to_vec())));
-    found.push(("kv", join(kv().into_iter().map(|kind| Command { kind: Some(kind) }.to_bytes()))));
-    found.push(("ctrler", [vec![3], join(controller().iter().map(Wire::to_bytes))].concat()));
-    found.push(("schedule", schedule()));
-    found.extend(snapshots().into_iter().map(|input| ("snapshot", input)));
-    found.extend(dump().into_iter().map(|input| ("dump", input)));
-    found.push(("kv", join(frozen().into_iter().map(|kind| Command { kind: Some(kind) }.to_bytes()))));
-    found.push(("ctrler", [vec![3], join(migrating().iter().map(Wire::to_bytes))].concat()));
-    found.push(("schedule", freezing()));
-    found
+    examples.extend(history_examples().into_iter().map(|line| ("history", line.as_bytes().to_vec())));
+    examples.push((
+        "kv",
+        join_frames(kv_commands().into_iter().map(|kind| Command { kind: Some(kind) }.to_bytes())),
+    ));
+    examples
+        .push(("ctrler", [vec![3], join_frames(controller_commands().iter().map(Wire::to_bytes))].concat()));
+    examples.push(("schedule", move_schedule()));
+    examples.extend(snapshot_examples().into_iter().map(|input| ("snapshot", input)));
+    examples.extend(dump_examples().into_iter().map(|input| ("dump", input)));
+    examples.push((
+        "kv",
+        join_frames(freeze_commands().into_iter().map(|kind| Command { kind: Some(kind) }.to_bytes())),
+    ));
+    examples
+        .push(("ctrler", [vec![3], join_frames(migration_commands().iter().map(Wire::to_bytes))].concat()));
+    examples.push(("schedule", freeze_schedule()));
+    examples
 }
 
 fn message(kind: u8, message: &impl Wire) -> Vec<u8> {
     [&[kind][..], &message.to_bytes()].concat()
 }
 
-fn id() -> WriteId {
+fn write_id() -> WriteId {
     WriteId { client: 7, lane: 1, seq: 1, issued_at_ms: 3 }
 }
 
-fn request() -> kv_v1::CommandRequest {
-    let op = kv_v1::Op { kind: Some(world::put(b"a", b"value", 9)) };
-    kv_v1::CommandRequest { gid: 1, id: Some(id()), op: Some(op), timeout_ms: 5, ..Default::default() }
+fn command_request() -> kv_v1::CommandRequest {
+    let op = kv_v1::Op { kind: Some(cluster::put(b"a", b"value", 9)) };
+    kv_v1::CommandRequest { gid: 1, id: Some(write_id()), op: Some(op), timeout_ms: 5, ..Default::default() }
 }
 
-fn wire() -> Vec<Vec<u8>> {
+fn wire_examples() -> Vec<Vec<u8>> {
     let scan = kv_v1::ScanRequest {
         gid: 1,
         shard: 2,
@@ -73,12 +82,12 @@ fn wire() -> Vec<Vec<u8>> {
         limit: 3,
         ..Default::default()
     };
-    let tagged = kv_v1::TaggedCommand { tag: 9, command: Some(request()) };
+    let tagged = kv_v1::TaggedCommand { tag: 9, command: Some(command_request()) };
     let group = ctrl::NewGroup { gid: 3, nodes: vec![1, 2, 3] };
     let join = ctrl_v1::JoinRequest { request_id: 1, join: Some(ctrl::Join { groups: vec![group] }) };
     vec![
-        message(0, &request()),
-        message(2, &kv_v1::CommandBatchRequest { commands: vec![request()] }),
+        message(0, &command_request()),
+        message(2, &kv_v1::CommandBatchRequest { commands: vec![command_request()] }),
         message(4, &kv_v1::CommandStreamRequest { commands: vec![tagged] }),
         message(6, &scan),
         message(16, &chunk()),
@@ -87,8 +96,8 @@ fn wire() -> Vec<Vec<u8>> {
     ]
 }
 
-fn rows() -> Vec<Vec<u8>> {
-    let prefix = ShardPrefix { shard: ShardId(1), acquired: ConfigNum(2) };
+fn row_examples() -> Vec<Vec<u8>> {
+    let prefix = ShardPrefix { shard: ShardId(1), acquired_config: ConfigNum(2) };
     let keys = [
         RowKey::Group,
         RowKey::PendingSourceGc { config: ConfigNum(1), shard: ShardId(2) },
@@ -96,63 +105,63 @@ fn rows() -> Vec<Vec<u8>> {
         RowKey::SessionAge { prefix, bucket: 1, client: ClientId(2), lane: 3 },
         RowKey::Expiry { prefix, at_ms: 4, key: Bytes::from_static(b"key") },
     ];
-    let mut found: Vec<_> = keys.iter().map(|key| [vec![0], key.encode()].concat()).collect();
-    found.push([vec![1], data().encode()].concat());
-    found.push([vec![2], session().encode()].concat());
-    found
+    let mut examples: Vec<_> = keys.iter().map(|key| [vec![0], key.encode()].concat()).collect();
+    examples.push([vec![1], data_row().encode()].concat());
+    examples.push([vec![2], session_row().encode()].concat());
+    examples
 }
 
-fn data() -> DataRow {
+fn data_row() -> DataRow {
     DataRow { version: 3, expires_at_ms: 9, value: Bytes::from_static(b"value") }
 }
 
-fn session() -> SessionRow {
+fn session_row() -> SessionRow {
     let batch = vec![kv_v1::Reply { value: Some(Bytes::from_static(b"old")), ..kv_v1::Reply::ok() }];
-    SessionRow::of(1, 3, &kv_v1::Reply { version: 5, batch, ..kv_v1::Reply::ok() })
+    SessionRow::from_reply(1, 3, &kv_v1::Reply { version: 5, batch, ..kv_v1::Reply::ok() })
 }
 
 // The first and last piece of shard 1, which comes to group 1 at configuration 2 (see the kv target).
 fn chunk() -> Chunk {
-    let data = Row { kind: 0, key: Bytes::from_static(b"b"), value: Some(data().encode().into()) };
+    let data = Row { kind: 0, key: Bytes::from_static(b"b"), value: Some(data_row().encode().into()) };
     let lane = [&7u64.to_be_bytes()[..], &[0, 0, 0, 1]].concat();
-    let session = Row { kind: 1, key: lane.into(), value: Some(session().encode().into()) };
+    let session = Row { kind: 1, key: lane.into(), value: Some(session_row().encode().into()) };
     let next = Some(TransferCursor { phase: 2, counter: 1, ..Default::default() });
     Chunk { shard: 1, config: 2, next, rows: vec![data, session], remaining_bytes: 5, ..Default::default() }
 }
 
-fn kv() -> Vec<Kind> {
-    let mut found: Vec<Kind> = [b"a", b"b", b"c", b"d"]
+fn kv_commands() -> Vec<Kind> {
+    let mut examples: Vec<Kind> = [b"a", b"b", b"c", b"d"]
         .iter()
         .zip(1..)
         .flat_map(|(key, seq)| {
             let shard = flotilla_types::shard_of_key(*key, 3).get();
             let ops = [
-                world::put(*key, b"v", 2),
-                world::append(*key, b"w"),
-                world::delete(*key),
-                world::cas(*key, None, Some(b"x")),
+                cluster::put(*key, b"v", 2),
+                cluster::append(*key, b"w"),
+                cluster::delete(*key),
+                cluster::cas(*key, None, Some(b"x")),
             ];
             ops.into_iter().zip(4 * seq..).map(move |(op, seq)| {
                 let op = Some(kv_v1::Op { kind: Some(op) });
-                Kind::Write(Write { shard, id: Some(WriteId { seq, ..id() }), op, now_ms: seq })
+                Kind::Write(Write { shard, id: Some(WriteId { seq, ..write_id() }), op, now_ms: seq })
             })
         })
         .collect();
-    found.push(Kind::InsertShards(chunk()));
-    let last = Some(Last { counter: 9, time_ms: 9, floor_ms: 1 });
+    examples.push(Kind::InsertShards(chunk()));
+    let last = Some(FinalShardState { counter: 9, time_ms: 9, floor_ms: 1 });
     let cursor = chunk().next;
-    found.push(Kind::InsertShards(Chunk { cursor: cursor.clone(), last, rows: Vec::new(), ..chunk() }));
-    found.push(Kind::Seal(Seal { shard: 2, config: 2, cursor, now_ms: 20 }));
-    found.push(Kind::DeleteShards(AtConfig { shard: 2, config: 2 }));
-    found.push(Kind::Acknowledge(AtConfig { shard: 1, config: 2 }));
-    found.push(Kind::Reported(Reported { settled: 2 }));
-    found.push(Kind::Adopt(ShardConfig { num: 3, shards: vec![2, 1, 1] }));
-    found.push(Kind::Tick(Tick { shard: 1, now_ms: 30 }));
-    found.push(Kind::Expire(Tick { shard: 1, now_ms: 40 }));
-    found
+    examples.push(Kind::InsertShards(Chunk { cursor: cursor.clone(), last, rows: Vec::new(), ..chunk() }));
+    examples.push(Kind::Seal(Seal { shard: 2, config: 2, cursor, now_ms: 20 }));
+    examples.push(Kind::DeleteShards(MoveId { shard: 2, config: 2 }));
+    examples.push(Kind::AckSourceGc(MoveId { shard: 1, config: 2 }));
+    examples.push(Kind::SettledReported(SettledReported { settled: 2 }));
+    examples.push(Kind::Reconfigure(ShardConfig { num: 3, shards: vec![2, 1, 1] }));
+    examples.push(Kind::Tick(Tick { shard: 1, now_ms: 30 }));
+    examples.push(Kind::Expire(Tick { shard: 1, now_ms: 40 }));
+    examples
 }
 
-fn controller() -> Vec<ctrl::Command> {
+fn controller_commands() -> Vec<ctrl::Command> {
     let group = |gid| ctrl::NewGroup { gid, nodes: vec![1, 2] };
     let kinds = [
         bootstrap(4, 1),
@@ -168,7 +177,12 @@ fn controller() -> Vec<ctrl::Command> {
             member: 1000,
         }),
         ctrl::Kind::Leave(ctrl::Leave { gids: vec![2] }),
-        ctrl::Kind::Lock(ctrl::Lock { name: "l".into(), holder: "h".into(), ttl_ms: 9, again: false }),
+        ctrl::Kind::Lock(ctrl::Lock {
+            name: "l".into(),
+            holder: "h".into(),
+            ttl_ms: 9,
+            maybe_duplicate: false,
+        }),
         ctrl::Kind::Unlock(ctrl::Unlock { name: "l".into(), token: 1 }),
         ctrl::Kind::Register(ctrl::Register {
             cluster: CLUSTER.into(),
@@ -183,20 +197,20 @@ fn controller() -> Vec<ctrl::Command> {
 }
 
 // Two writes, a retry, a configuration that swaps the shards, then steps that carry the moves through.
-fn schedule() -> Vec<u8> {
-    let mut found =
+fn move_schedule() -> Vec<u8> {
+    let mut examples =
         vec![1, 1, 0, 0, 0, 0, 0, 0, 2, 65, 66, 0, 1, 0, 0, 0, 1, 1, 67, 2, 0, 0, 0, 6, 1, 0, 7, 0];
-    (0..24).for_each(|index| found.extend([19, index]));
-    found.extend([2, 0, 0, 0, 4, 0, 0, 5, 9]);
-    found
+    (0..24).for_each(|index| examples.extend([19, index]));
+    examples.extend([2, 0, 0, 0, 4, 0, 0, 5, 9]);
+    examples
 }
 
 // A write, a freeze, a new write and the old one again, another freeze, both thaws, a freeze that comes late, a write.
-fn freezing() -> Vec<u8> {
-    let mut found = vec![1, 1, 0, 0, 0, 0, 0, 0, 2, 65, 66];
-    found.extend([20, 0, 0, 0, 0, 0, 0, 0, 1, 67, 2, 0, 0, 0, 2, 0, 0, 1, 4, 0, 0]);
-    found.extend([20, 0, 0, 21, 0, 1, 21, 0, 2, 20, 0, 1, 20, 0, 2, 2, 0, 0, 0, 4, 0, 0]);
-    found
+fn freeze_schedule() -> Vec<u8> {
+    let mut examples = vec![1, 1, 0, 0, 0, 0, 0, 0, 2, 65, 66];
+    examples.extend([20, 0, 0, 0, 0, 0, 0, 0, 1, 67, 2, 0, 0, 0, 2, 0, 0, 1, 4, 0, 0]);
+    examples.extend([20, 0, 0, 21, 0, 1, 21, 0, 2, 20, 0, 1, 20, 0, 2, 2, 0, 0, 0, 4, 0, 0]);
+    examples
 }
 
 fn log_id(index: u64) -> raft::LogId {
@@ -212,15 +226,15 @@ fn membership() -> raft::Membership {
     }
 }
 
-fn stored() -> raft::StoredMembership {
+fn stored_membership() -> raft::StoredMembership {
     raft::StoredMembership { log_id: Some(log_id(3)), membership: Some(membership()) }
 }
 
-fn blank() -> raft::entry::Payload {
+fn blank_payload() -> raft::entry::Payload {
     raft::entry::Payload::Blank(raft::Blank {})
 }
 
-fn raft() -> Vec<Vec<u8>> {
+fn raft_examples() -> Vec<Vec<u8>> {
     let vote = Some(raft::Vote { term: 1, member: 1, committed: true });
     let entry = |index, payload| raft::Entry {
         log_id: Some(log_id(index)),
@@ -228,15 +242,15 @@ fn raft() -> Vec<Vec<u8>> {
         ..Default::default()
     };
     let entries = vec![
-        entry(5, blank()),
+        entry(5, blank_payload()),
         entry(6, raft::entry::Payload::Commands(Bytes::from_static(b"x"))),
         entry(7, raft::entry::Payload::Membership(membership())),
     ];
     let append = raft::AppendRequest {
         vote,
-        previous: Some(log_id(4)),
+        prev_log_id: Some(log_id(4)),
         entries,
-        committed: Some(log_id(5)),
+        leader_commit: Some(log_id(5)),
         ..Default::default()
     };
     let reply = |result| raft::AppendReply { result: Some(result), clock_ms: 1_800_000_000_000 };
@@ -246,31 +260,37 @@ fn raft() -> Vec<Vec<u8>> {
         message(
             0,
             &raft::AppendRequest {
-                previous: Some(log_id(u64::MAX)),
-                entries: vec![entry(u64::MAX, blank())],
+                prev_log_id: Some(log_id(u64::MAX)),
+                entries: vec![entry(u64::MAX, blank_payload())],
                 ..append
             },
         ),
         message(1, &reply(raft::append_reply::Result::Conflict(log_id(4)))),
         message(1, &reply(raft::append_reply::Result::Matched(raft::Matched { log_id: None }))),
-        message(2, &raft::SnapshotMeta { last: Some(log_id(9)), membership: Some(stored()) }),
+        message(
+            2,
+            &raft::SnapshotMeta { last_log_id: Some(log_id(9)), membership: Some(stored_membership()) },
+        ),
     ]
 }
 
-fn log() -> Vec<Vec<u8>> {
-    let numbers = |many: u64| (1..=many).flat_map(u64::to_be_bytes).collect::<Vec<u8>>();
+fn log_examples() -> Vec<Vec<u8>> {
+    let numbers = |count: u64| (1..=count).flat_map(u64::to_be_bytes).collect::<Vec<u8>>();
     vec![
         [vec![0, 0x02], numbers(3)].concat(),
         [vec![0, 0x10], numbers(4)].concat(),
         message(
             4,
             &raft::AppendRequest {
-                previous: Some(log_id(4)),
-                committed: Some(log_id(5)),
+                prev_log_id: Some(log_id(4)),
+                leader_commit: Some(log_id(5)),
                 ..Default::default()
             },
         ),
-        message(5, &raft::SnapshotMeta { last: Some(log_id(9)), membership: Some(stored()) }),
+        message(
+            5,
+            &raft::SnapshotMeta { last_log_id: Some(log_id(9)), membership: Some(stored_membership()) },
+        ),
         [&[6][..], b"flotmark", &[0; 12]].concat(),
         vec![7, 0x08, 1, 0x20, 3],
     ]
@@ -278,16 +298,17 @@ fn log() -> Vec<Vec<u8>> {
 
 // A whole snapshot; one that ends at once though it announced more bytes than there are numbers; one that would
 // overwrite the file that says what a snapshot holds.
-fn snapshots() -> [Vec<u8>; 3] {
+fn snapshot_examples() -> [Vec<u8>; 3] {
     [
-        snapshot(&[("a.sst", 3), ("empty", 0), ("b.sst", 2)], 5),
-        snapshot(&[("a.sst", u64::MAX), ("b.sst", u64::MAX)], 0),
-        snapshot(&[("a.sst", 3), ("empty", 0), ("META", 2)], 5),
+        encode_snapshot(&[("a.sst", 3), ("empty", 0), ("b.sst", 2)], 5),
+        encode_snapshot(&[("a.sst", u64::MAX), ("b.sst", u64::MAX)], 0),
+        encode_snapshot(&[("a.sst", 3), ("empty", 0), ("META", 2)], 5),
     ]
 }
 
-fn snapshot(files: &[(&str, u64)], bytes: u64) -> Vec<u8> {
-    let meta = Some(raft::SnapshotMeta { last: Some(log_id(9)), membership: Some(stored()) });
+fn encode_snapshot(files: &[(&str, u64)], bytes: u64) -> Vec<u8> {
+    let meta =
+        Some(raft::SnapshotMeta { last_log_id: Some(log_id(9)), membership: Some(stored_membership()) });
     let file = |(name, bytes): &(&str, u64)| raft::SnapshotFile { name: (*name).into(), bytes: *bytes };
     let begin = raft::SnapshotBegin { meta, files: files.iter().map(file).collect(), ..Default::default() };
     let chunk = |file, data: &'static [u8]| {
@@ -298,11 +319,11 @@ fn snapshot(files: &[(&str, u64)], bytes: u64) -> Vec<u8> {
     let chunks = if bytes > 0 { vec![chunk(0, b"abc"), chunk(2, b"xy")] } else { Vec::new() };
     let frames = chunks.into_iter().chain([end]);
     let frames = frames.map(|frame| raft::SnapshotFrame { frame: Some(frame) }.to_bytes());
-    join([begin.to_bytes()].into_iter().chain(frames))
+    join_frames([begin.to_bytes()].into_iter().chain(frames))
 }
 
 // A file of each codec, the manifest of one and the plan of one.
-fn dump() -> Vec<Vec<u8>> {
+fn dump_examples() -> Vec<Vec<u8>> {
     let row = |kind, key: &'static [u8], value: &'static [u8]| dump::Row {
         kind,
         key: Bytes::from_static(key),
@@ -329,10 +350,10 @@ fn dump() -> Vec<Vec<u8>> {
         block_bytes: 16,
         facts: dump::ShardFacts { counter: 9, time_ms: 8, floor_ms: 7 },
     };
-    let file = |codec| [vec![0], super::dump::write(&header(codec), &rows)].concat();
-    let (record, planned) = carried();
-    let manifest = dump::Manifest::of(&record, &[]).map(|manifest| manifest.to_json()).unwrap_or_default();
-    let plan = dump::Plan::of(&record, &[planned]).to_json();
+    let file = |codec| [vec![0], super::dump::write_file(&header(codec), &rows)].concat();
+    let (job, planned) = job_and_file();
+    let manifest = dump::Manifest::from_job(&job, &[]).map(|manifest| manifest.to_json()).unwrap_or_default();
+    let plan = dump::DumpPlan::from_job(&job, &[planned]).to_json();
     vec![
         file(dump::Codec::None),
         file(dump::Codec::Zstd),
@@ -341,28 +362,28 @@ fn dump() -> Vec<Vec<u8>> {
     ]
 }
 
-fn carried() -> (Record, File) {
-    let freeze = Freeze { id: 1, config: 2, started_ms: 3, ..Freeze::default() };
-    let record = Record { id: 1, attempt: 1, shards: 1, freeze: Some(freeze), ..Record::default() };
-    let file = File { index: 0, gid: 1, shard: 0, key: "m1-a1/f".to_owned(), ..File::default() };
-    (record, file)
+fn job_and_file() -> (Job, DumpFile) {
+    let freeze = JobFreeze { id: 1, config: 2, started_ms: 3, ..JobFreeze::default() };
+    let job = Job { id: 1, attempt: 1, shards: 1, freeze: Some(freeze), ..Job::default() };
+    let file = DumpFile { index: 0, gid: 1, shard: 0, key: "m1-a1/f".to_owned(), ..DumpFile::default() };
+    (job, file)
 }
 
 // A group that settles, becomes read-only, refuses, is thawed, and takes another cluster's rows.
-fn frozen() -> Vec<Kind> {
+fn freeze_commands() -> Vec<Kind> {
     let write = |seq| {
-        let op = Some(kv_v1::Op { kind: Some(world::put(b"a", b"v", 0)) });
+        let op = Some(kv_v1::Op { kind: Some(cluster::put(b"a", b"v", 0)) });
         let shard = flotilla_types::shard_of_key(b"a", 3).get();
-        Kind::Write(Write { shard, id: Some(WriteId { seq, ..id() }), op, now_ms: seq })
+        Kind::Write(Write { shard, id: Some(WriteId { seq, ..write_id() }), op, now_ms: seq })
     };
     let freeze = |freeze| freeze::Freeze { freeze, migration: 1, config: 2, lease_ms: 9, now_ms: 50 };
     // What carries the moves of configuration 2 through, behind the writes of the first example.
-    let settling = kv().into_iter().skip(16).take(6);
+    let settling = kv_commands().into_iter().skip(16).take(6);
     let rest = [
         Kind::Freeze(freeze(1)),
         write(70),
         Kind::RenewFreeze(freeze::RenewFreeze { freeze: 1 }),
-        Kind::LapseFreeze(freeze::LapseFreeze { freeze: 1, beat: 0 }),
+        Kind::ExpireFreeze(freeze::ExpireFreeze { freeze: 1, renewals: 0 }),
         Kind::Thaw(freeze::Thaw { freeze: 1 }),
         Kind::Freeze(freeze(1)),
         write(71),
@@ -374,18 +395,18 @@ fn frozen() -> Vec<Kind> {
 }
 
 // A migration that is begun, claimed, called off, tried again and forgotten.
-fn migrating() -> Vec<ctrl::Command> {
-    let target = Some(migration::Target { url: "s3://bucket/prefix".to_owned(), ..Default::default() });
+fn migration_commands() -> Vec<ctrl::Command> {
+    let target = Some(migration::JobTarget { url: "s3://bucket/prefix".to_owned(), ..Default::default() });
     let steps = [
         (0, 0, migrate::Kind::Create(migrate::Create { target, options: None })),
-        (1, 0, migrate::Kind::Claim(migrate::OfNode { node: 1 })),
+        (1, 0, migrate::Kind::Claim(migrate::NodeRef { node: 1 })),
         (1, 1, migrate::Kind::Renew(migrate::Empty {})),
-        (1, 1, migrate::Kind::Pin(migrate::Empty {})),
+        (1, 1, migrate::Kind::PinConfig(migrate::Empty {})),
         (1, 0, migrate::Kind::Cancel(migrate::Empty {})),
         (1, 0, migrate::Kind::Retry(migrate::Empty {})),
         (1, 0, migrate::Kind::Forget(migrate::Forget::default())),
     ];
-    let first = controller().into_iter().take(3);
+    let first = controller_commands().into_iter().take(3);
     let command = |((id, epoch, kind), now_ms)| ctrl::Command {
         request_id: 0,
         now_ms,
@@ -394,7 +415,7 @@ fn migrating() -> Vec<ctrl::Command> {
     first.chain(steps.into_iter().zip(20..).map(command)).collect()
 }
 
-fn history() -> [&'static str; 3] {
+fn history_examples() -> [&'static str; 3] {
     [
         r#"{"line":"op","client":1,"key":"k","action":{"do":"swap","expected":{"version":3},"new":"v"},"called_ns":1,"returned_ns":2,"outcome":{"ok":{"done":true,"version":4}}}"#,
         r#"{"line":"run","kind":"sim","seed":7,"again":"x","version":"1","choices":{"a":"b"}}"#,

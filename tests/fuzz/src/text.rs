@@ -7,53 +7,56 @@ use flotilla_types::{ClusterId, NodeId};
 pub fn run(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
     if kind % 6 == 0 {
-        return escaped(body);
+        return check_escaping(body);
     }
     let Ok(text) = std::str::from_utf8(body) else { return };
     match kind % 6 {
-        1 => parsed_endpoints(text),
-        2 => parsed_duration(text),
-        3 => parsed_group(text),
-        4 => parsed_replica(text),
-        _ => parsed_ids(text),
+        1 => check_endpoints(text),
+        2 => check_duration(text),
+        3 => check_group_spec(text),
+        4 => check_replica_id(text),
+        _ => check_ids(text),
     }
 }
 
-fn escaped(body: &[u8]) {
-    let text = escape::escaped(body);
-    assert_eq!(escape::unescaped(&text).as_deref(), Ok(body), "escaped bytes come back");
+fn check_escaping(body: &[u8]) {
+    let text = escape::escape(body);
+    assert_eq!(escape::unescape(&text).as_deref(), Ok(body), "escaped bytes come back");
     assert!(!text.iter().any(|byte| b"\t\n\r".contains(byte)), "an escaped text is one field of one line");
-    if let Ok(bytes) = escape::unescaped(body) {
-        assert_eq!(escape::unescaped(&escape::escaped(&bytes)).as_deref(), Ok(&bytes[..]));
+    if let Ok(bytes) = escape::unescape(body) {
+        assert_eq!(escape::unescape(&escape::escape(&bytes)).as_deref(), Ok(&bytes[..]));
     }
 }
 
-fn parsed_endpoints(text: &str) {
-    let Ok(found) = endpoints::parse(text) else { return };
-    assert!(!found.0.is_empty() && found.0.iter().all(|one| endpoints::check(one).is_ok()), "{text:?}");
-    assert_eq!(endpoints::parse(&found.0.join(",")).as_ref(), Ok(&found), "{text:?}");
+fn check_endpoints(text: &str) {
+    let Ok(parsed) = endpoints::parse(text) else { return };
+    assert!(
+        !parsed.0.is_empty() && parsed.0.iter().all(|endpoint| endpoints::validate(endpoint).is_ok()),
+        "{text:?}"
+    );
+    assert_eq!(endpoints::parse(&parsed.0.join(",")).as_ref(), Ok(&parsed), "{text:?}");
 }
 
-fn parsed_duration(text: &str) {
-    if let Ok(found) = duration::parse(text) {
-        assert!(!found.is_zero(), "{text:?}");
-        let _ = duration::shown(found);
+fn check_duration(text: &str) {
+    if let Ok(parsed) = duration::parse(text) {
+        assert!(!parsed.is_zero(), "{text:?}");
+        let _ = duration::format(parsed);
     }
 }
 
-fn parsed_group(text: &str) {
+fn check_group_spec(text: &str) {
     let Ok(group) = parse_group_spec(text) else { return };
     let nodes: Vec<_> = group.nodes.iter().map(ToString::to_string).collect();
     assert_eq!(parse_group_spec(&format!("{}={}", group.gid, nodes.join(","))), Ok(group), "{text:?}");
 }
 
-fn parsed_replica(text: &str) {
+fn check_replica_id(text: &str) {
     if let Ok(id) = text.parse::<flotilla_raft_store::ReplicaId>() {
         assert_eq!(id.to_string(), text);
     }
 }
 
-fn parsed_ids(text: &str) {
+fn check_ids(text: &str) {
     if let Ok(id) = text.parse::<ClusterId>() {
         assert_eq!(id.to_string().parse(), Ok(id), "{text:?}");
     }

@@ -11,14 +11,18 @@ pub fn run(data: &[u8]) {
     let _ = decode(data.clone());
     let Ok(message) = WatchConfigResponse::decode_from(data.clone()) else { return };
     let mut file = encode(&message);
-    let known = decode(file.clone().into()).expect("what was just written is whole");
-    assert_eq!(*known.config, message.config.unwrap_or_default(), "a configuration reads as it was written");
+    let topology = decode(file.clone().into()).expect("what was just written is whole");
     assert_eq!(
-        *known.directory,
-        message.directory.unwrap_or_default(),
+        *topology.config,
+        message.config.unwrap_or_default(),
+        "a configuration reads as it was written"
+    );
+    assert_eq!(
+        *topology.registry,
+        message.registry.unwrap_or_default(),
         "a directory reads as it was written"
     );
-    let at = data.len() % file.len();
-    file[at] ^= 1;
-    assert!(decode(file.into()).is_none(), "a wrong bit at byte {at} is not noticed");
+    let offset = data.len() % file.len();
+    file[offset] ^= 1;
+    assert!(decode(file.into()).is_none(), "a wrong bit at byte {offset} is not noticed");
 }

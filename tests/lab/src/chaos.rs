@@ -6,26 +6,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use flotilla_chaos::{Able, Class, Need, Options, Outcome, RATE, Store, Tag, named, stale};
-use flotilla_cli::{Common, Signals, exit, output};
+use flotilla_chaos::{
+    Capability, ChaosOptions, ChaosReport, DEFAULT_RATE, FaultClass, HostCapabilities, ObjectStoreOptions,
+    RunTag, clean_up_stale_runs, parse_fault_classes,
+};
+use flotilla_cli::{GlobalArgs, ShutdownSignals, exit, output};
 use serde_json::{Value, json};
 
 use crate::node_binary::NodeBinary;
 use crate::report;
 
 /// How much of a violation is shown: the record and the report have the rest.
-const SHOWN_MAX: usize = 2000;
+const VIOLATION_CHARS_MAX: usize = 2000;
 
 /// How long the healed cluster may take for each step of its recovery; less, where it is expected to be broken.
-const PATIENCE: Duration = Duration::from_secs(120);
-const PATIENCE_SELF_CHECK: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+const SELF_CHECK_RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The usual floor, in operations a second: this much in all, less for few clients, and so much of the rate.
-const FLOOR_MAX: f64 = 500.0;
-const FLOOR_OF_CLIENT: f64 = 8.0;
-const FLOOR_OF_RATE: f64 = 0.25;
+const THROUGHPUT_FLOOR_MAX: f64 = 500.0;
+const THROUGHPUT_FLOOR_PER_CLIENT: f64 = 8.0;
+const THROUGHPUT_FLOOR_RATE_FRACTION: f64 = 0.25;
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
 As root, each node gets a network namespace and a disk of its own; without, all run on 127.0.0.1, and faults that need more are left
 out and named. Nothing of it stays on the machine, however the run ends; only its folder does, if something was wrong. What a run
 that was killed has left goes when this command is next started, also with --list.
@@ -37,7 +40,7 @@ Exit codes: 0 the cluster held; 1 something is wrong, or the run failed; 2 misus
 
 /// What `chaos` takes.
 #[derive(clap::Args, Debug)]
-#[command(after_help = AFTER)]
+#[command(after_help = AFTER_HELP)]
 pub struct ChaosArgs {
     /// How long faults strike
     #[arg(long, value_name = "N", default_value_t = 60)]
@@ -52,7 +55,7 @@ pub struct ChaosArgs {
     #[arg(long, value_name = "N", default_value_t = 64)]
     clients: usize,
     /// The most operations a second, all clients together: 50 or more
-    #[arg(long, value_name = "N", default_value_t = RATE, value_parser = clap::value_parser!(u32).range(50..))]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_RATE, value_parser = clap::value_parser!(u32).range(50..))]
     rate: u32,
     /// Which faults, separated by commas: names as in --list, what several of them begin with, or all
     #[arg(long, default_value = "all")]
@@ -92,188 +95,215 @@ pub struct ChaosArgs {
     self_check: bool,
     /// Name the faults and say what this machine lets us do
     #[arg(long)]
-    list: bool,
+    list_faults: bool,
     #[command(flatten)]
     binary: NodeBinary,
 }
 
 /// `flotilla-lab chaos`.
-pub async fn run(common: &Common, args: ChaosArgs) -> Result<()> {
-    let left = stale();
-    if !left.is_empty() {
-        output::note(format_args!(
+pub async fn run(common: &GlobalArgs, args: ChaosArgs) -> Result<()> {
+    let leftovers = clean_up_stale_runs();
+    if !leftovers.is_empty() {
+        output::stderr_line(format_args!(
             "cleaned up after {}",
-            left.iter().map(Tag::text).collect::<Vec<_>>().join(", ")
+            leftovers.iter().map(RunTag::as_str).collect::<Vec<_>>().join(", ")
         ));
     }
-    let able = Able::find(&Tag::mine());
-    if args.list {
-        return list(&able);
+    let capabilities = HostCapabilities::detect(&RunTag::current());
+    if args.list_faults {
+        return list_faults(&capabilities);
     }
-    let options = options(&args, &able)?;
-    output::note(format_args!("this machine lets us have:\n{}", able.words()));
-    output::note(format_args!("running: {options:?}"));
-    let mut signals = Signals::listen()?.and_hangup()?;
+    let options = options(&args, &capabilities)?;
+    output::stderr_line(format_args!("this machine lets us have:\n{}", capabilities.summary()));
+    output::stderr_line(format_args!("running: {options:?}"));
+    let mut signals = ShutdownSignals::listen()?.with_hangup()?;
     let outcome = tokio::select! {
-        outcome = Box::pin(flotilla_chaos::run(&options, &able)) => outcome?,
-        signal = signals.next() => return Err(exit::no(format!("{signal}: everything was cleaned up, there is no verdict"))),
+        outcome = Box::pin(flotilla_chaos::run(&options, &capabilities)) => outcome?,
+        signal = signals.next() => return Err(exit::failure(format!("{signal}: everything was cleaned up, there is no verdict"))),
     };
-    let undone = undone(&args, &options, &able, &outcome);
-    tell(common, &options, &outcome, &undone)?;
+    let skipped = skipped_faults(&args, &options, &capabilities, &outcome);
+    print_outcome(common, &options, &outcome, &skipped)?;
     // Only now: it takes the whole record into memory, and may fail.
     if let Some(path) = &args.report {
-        report::draw(&outcome.record, path)?;
+        report::render_page(&outcome.history_path, path)?;
     }
-    verdict(common, &args, &outcome)
+    conclude(common, &args, &outcome)
 }
 
-fn list(able: &Able) -> Result<()> {
-    for class in Class::ALL {
-        let not = class.why_not(able).map(|why| format!(" (not here: {why})")).unwrap_or_default();
-        output::line(format_args!("{:18} {}{not}", class.name(), class.about()))?;
+fn list_faults(capabilities: &HostCapabilities) -> Result<()> {
+    for class in FaultClass::ALL {
+        let unsupported = class
+            .unsupported_reason(capabilities)
+            .map(|reason| format!(" (not here: {reason})"))
+            .unwrap_or_default();
+        output::line(format_args!("{:18} {}{unsupported}", class.name(), class.description()))?;
     }
-    output::line(format_args!("\nthis machine lets us have:\n{}", able.words()))
+    output::line(format_args!("\nthis machine lets us have:\n{}", capabilities.summary()))
 }
 
-fn options(args: &ChaosArgs, able: &Able) -> Result<Options> {
-    let mut classes = named(&args.faults).map_err(exit::misuse)?;
+fn options(args: &ChaosArgs, capabilities: &HostCapabilities) -> Result<ChaosOptions> {
+    let mut classes = parse_fault_classes(&args.faults).map_err(exit::usage_error)?;
     if args.self_check {
-        classes = vec![Class::PowerLossAll];
-        let lies = able.why_not(Need::Lies).map(str::to_owned);
-        if let Some(why) = Class::PowerLossAll.why_not(able).or(lies) {
-            return Err(exit::no(format!(
-                "the self-check needs power loss and disks that lie, which this machine does not let us have: {why}"
+        classes = vec![FaultClass::PowerLossAll];
+        let fsync_fault_unsupported =
+            capabilities.unsupported_reason(Capability::NoopFsync).map(str::to_owned);
+        if let Some(reason) =
+            FaultClass::PowerLossAll.unsupported_reason(capabilities).or(fsync_fault_unsupported)
+        {
+            return Err(exit::failure(format!(
+                "the self-check needs power loss and disks that lie, which this machine does not let us have: {reason}"
             )));
         }
     }
-    let store = args.migrations.as_deref().map(Store::from_environment).transpose();
-    let store = store.map_err(|error| exit::misuse(format!("--migrations: {error:#}")))?;
-    Ok(Options {
+    let store = args.migrations.as_deref().map(ObjectStoreOptions::from_environment).transpose();
+    let store = store.map_err(|error| exit::usage_error(format!("--migrations: {error:#}")))?;
+    Ok(ChaosOptions {
         binary: args.binary.path()?,
         store,
         // One power cut is enough for the self-check.
-        length: Duration::from_secs(if args.self_check { 1 } else { args.seconds }),
+        duration: Duration::from_secs(if args.self_check { 1 } else { args.seconds }),
         nodes: args.nodes,
         groups: args.groups,
         clients: args.clients,
         rate: args.rate,
         classes,
-        each: args.each,
+        require_all_faults: args.each,
         seed: args.seed.unwrap_or_else(rand::random),
         dir: args.dir.clone().unwrap_or_else(std::env::temp_dir),
-        record: args.record.clone(),
+        history_path: args.record.clone(),
         moves: !args.no_moves,
-        floor: if args.self_check { 0.0 } else { args.floor.unwrap_or_else(|| usual_floor(args)) },
+        throughput_min: if args.self_check {
+            0.0
+        } else {
+            args.floor.unwrap_or_else(|| default_throughput_floor(args))
+        },
         loopback: args.loopback,
-        patience: if args.self_check { PATIENCE_SELF_CHECK } else { PATIENCE },
-        lying: args.self_check,
-        voice: Arc::new(|words: &str| output::note(words)),
+        recovery_timeout: if args.self_check { SELF_CHECK_RECOVERY_TIMEOUT } else { RECOVERY_TIMEOUT },
+        disable_fsync: args.self_check,
+        progress: Arc::new(|message: &str| output::stderr_line(message)),
     })
 }
 
-fn usual_floor(args: &ChaosArgs) -> f64 {
-    FLOOR_MAX.min(args.clients as f64 * FLOOR_OF_CLIENT).min(f64::from(args.rate) * FLOOR_OF_RATE)
+fn default_throughput_floor(args: &ChaosArgs) -> f64 {
+    THROUGHPUT_FLOOR_MAX
+        .min(args.clients as f64 * THROUGHPUT_FLOOR_PER_CLIENT)
+        .min(f64::from(args.rate) * THROUGHPUT_FLOOR_RATE_FRACTION)
 }
 
 /// The classes that were wanted and did not strike, with the reason.
-fn undone(args: &ChaosArgs, options: &Options, able: &Able, outcome: &Outcome) -> Vec<String> {
-    let struck: BTreeSet<Class> = outcome.struck.keys().copied().collect();
-    let missing = options.classes.iter().filter(|class| !struck.contains(class));
+fn skipped_faults(
+    args: &ChaosArgs,
+    options: &ChaosOptions,
+    capabilities: &HostCapabilities,
+    outcome: &ChaosReport,
+) -> Vec<String> {
+    let injected: BTreeSet<FaultClass> = outcome.injected.keys().copied().collect();
+    let missing = options.classes.iter().filter(|class| !injected.contains(class));
     let seconds = args.seconds;
-    let why = |class: &Class| {
+    let reason = |class: &FaultClass| {
         class
-            .why_not(able)
+            .unsupported_reason(capabilities)
             .unwrap_or_else(|| format!("in {seconds} s its turn did not come, or it made no sense"))
     };
-    let mut undone: Vec<_> = missing.map(|class| format!("{}: {}", class.name(), why(class))).collect();
+    let mut skipped: Vec<_> = missing.map(|class| format!("{}: {}", class.name(), reason(class))).collect();
     if options.store.is_none() {
-        undone.push("cloud migrations: --migrations names no bucket".to_owned());
+        skipped.push("cloud migrations: --migrations names no bucket".to_owned());
     }
-    undone
+    skipped
 }
 
-fn tell(common: &Common, options: &Options, outcome: &Outcome, undone: &[String]) -> Result<()> {
+fn print_outcome(
+    common: &GlobalArgs,
+    options: &ChaosOptions,
+    outcome: &ChaosReport,
+    skipped: &[String],
+) -> Result<()> {
     if common.json {
-        return output::json(&as_json(options, outcome, undone));
+        return output::json(&as_json(options, outcome, skipped));
     }
-    for (kind, (count, ms)) in &outcome.service.silence_ms {
+    for (kind, (count, ms)) in &outcome.service.longest_outage_ms {
         output::line(format_args!(
             "{kind:18} {count:4} times, longest silence {:.1} s",
             *ms as f64 / 1000.0
         ))?;
     }
-    for line in undone {
+    for line in skipped {
         output::line(format_args!("not done  {line}"))?;
     }
-    tell_amounts(outcome)?;
+    print_totals(outcome)?;
     if !outcome.migrations.is_empty() {
-        let each = outcome.migrations.iter().map(|(state, count)| format!("{count} {state}"));
-        output::line(format_args!("cloud migrations: {}", each.collect::<Vec<_>>().join(", ")))?;
+        let counts = outcome.migrations.iter().map(|(state, count)| format!("{count} {state}"));
+        output::line(format_args!("cloud migrations: {}", counts.collect::<Vec<_>>().join(", ")))?;
     }
     outcome.verdicts.iter().try_for_each(output::line)?;
     for violation in &outcome.violations {
-        let what: String = violation.what.chars().take(SHOWN_MAX).collect();
-        output::line(format_args!("VIOLATION {}: {what}", violation.by))?;
+        let description: String = violation.message.chars().take(VIOLATION_CHARS_MAX).collect();
+        output::line(format_args!("VIOLATION {}: {description}", violation.check))?;
     }
     Ok(())
 }
 
 /// How much was done, and what it had to bear.
-fn tell_amounts(outcome: &Outcome) -> Result<()> {
-    let (done, service) = (&outcome.done, &outcome.service);
+fn print_totals(outcome: &ChaosReport) -> Result<()> {
+    let (done, service) = (&outcome.load_stats, &outcome.service);
     let (cuts, hourly) = outcome.power_cuts();
     if cuts > 0 {
         output::line(format_args!("the power was cut {cuts} times, {hourly:.0} times an hour of faults"))?;
     }
-    let calm = service.calm_per_second;
-    let calm = calm.map_or_else(|| "hardly a second".to_owned(), |rate| format!("{rate:.0}/s"));
-    let mild = service.mild_per_second.map(|rate| format!(", {rate:.0}/s with one node gone"));
+    let baseline = service.baseline_per_second;
+    let baseline = baseline.map_or_else(|| "hardly a second".to_owned(), |rate| format!("{rate:.0}/s"));
+    let one_node_down = service.mild_per_second.map(|rate| format!(", {rate:.0}/s with one node gone"));
     output::line(format_args!(
-        "{} operations acknowledged: {:.0}/s over the whole run, {calm} before the first fault{}",
+        "{} operations acknowledged: {:.0}/s over the whole run, {baseline} before the first fault{}",
         done.ok,
         service.per_second,
-        mild.unwrap_or_default()
+        one_node_down.unwrap_or_default()
     ))?;
     output::line(format_args!(
         "{} refused, {} of unknown outcome; {} changes by administrators",
-        done.failed, done.unknown, outcome.changes
+        done.failed, done.unknown, outcome.admin_changes
     ))
 }
 
-fn as_json(options: &Options, outcome: &Outcome, undone: &[String]) -> Value {
-    let Outcome { violations, verdicts, service, done, changes, migrations, struck, .. } = outcome;
-    let fault = |(class, count): (&Class, &u64)| json!({ "fault": class.name(), "count": count });
+fn as_json(options: &ChaosOptions, outcome: &ChaosReport, skipped: &[String]) -> Value {
+    let ChaosReport {
+        violations, verdicts, service, load_stats, admin_changes, migrations, injected, ..
+    } = outcome;
+    let fault = |(class, count): (&FaultClass, &u64)| json!({ "fault": class.name(), "count": count });
     let silence =
         |(kind, (_, ms)): (&String, &(u64, u64))| json!({ "fault": kind, "longest_silence_ms": ms });
     let (cuts, hourly) = outcome.power_cuts();
     json!({
-        "seed": options.seed, "again": options.again(), "violations": violations, "verdicts": verdicts,
-        "acknowledged": done.ok, "refused": done.failed, "unknown": done.unknown, "changes": changes,
-        "per_second": service.per_second, "calm_per_second": service.calm_per_second,
-        "mild_per_second": service.mild_per_second, "undone": undone,
+        "seed": options.seed, "again": options.reproduce_command(), "violations": violations, "verdicts": verdicts,
+        "acknowledged": load_stats.ok, "refused": load_stats.failed, "unknown": load_stats.unknown, "changes": admin_changes,
+        "per_second": service.per_second, "calm_per_second": service.baseline_per_second,
+        "mild_per_second": service.mild_per_second, "undone": skipped,
         "power_cuts": cuts, "power_cuts_per_hour": hourly,
         "migrations": migrations,
-        "faults": struck.iter().map(fault).collect::<Vec<_>>(),
-        "silence": service.silence_ms.iter().map(silence).collect::<Vec<_>>(),
+        "faults": injected.iter().map(fault).collect::<Vec<_>>(),
+        "silence": service.longest_outage_ms.iter().map(silence).collect::<Vec<_>>(),
     })
 }
 
 /// A good run's folder goes; one with something wrong in it stays, and is named.
-fn verdict(common: &Common, args: &ChaosArgs, outcome: &Outcome) -> Result<()> {
-    let (folder, wrong) = (outcome.folder.display(), outcome.violations.len());
-    let lost = outcome.violations.iter().any(|violation| ["A", "B", "C", "D"].contains(&&violation.by[..]));
-    let good = match (args.self_check, wrong) {
+fn conclude(common: &GlobalArgs, args: &ChaosArgs, outcome: &ChaosReport) -> Result<()> {
+    let (dir, violation_count) = (outcome.run_dir.display(), outcome.violations.len());
+    let lost =
+        outcome.violations.iter().any(|violation| ["A", "B", "C", "D"].contains(&&violation.check[..]));
+    let message = match (args.self_check, violation_count) {
         (true, _) if lost => "the self-check holds: the loss was found",
         (true, _) => {
-            return Err(exit::no(format!(
-                "the self-check fails: disks lied and nobody noticed; see {folder}"
+            return Err(exit::failure(format!(
+                "the self-check fails: disks lied and nobody noticed; see {dir}"
             )));
         }
         (false, 0) => "the cluster held",
         (false, _) => {
-            return Err(exit::no(format!("{wrong} things are wrong; logs and data are in {folder}")));
+            return Err(exit::failure(format!(
+                "{violation_count} things are wrong; logs and data are in {dir}"
+            )));
         }
     };
-    std::fs::remove_dir_all(&outcome.folder).with_context(|| format!("cannot remove {folder}"))?;
-    if common.json { Ok(()) } else { output::line(good) }
+    std::fs::remove_dir_all(&outcome.run_dir).with_context(|| format!("cannot remove {dir}"))?;
+    if common.json { Ok(()) } else { output::line(message) }
 }

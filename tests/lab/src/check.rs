@@ -6,15 +6,15 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use flotilla_checker::history::Violation;
-use flotilla_checker::recorded::{self, Judged};
+use flotilla_checker::offline::{self, CheckedRun};
 use flotilla_checker::{Verdict, read};
-use flotilla_cli::{Common, exit, output};
+use flotilla_cli::{GlobalArgs, exit, output};
 use serde_json::{Value, json};
 
 /// How many violations, and open keys, of one checker are written out.
-const SHOWN_MAX: usize = 5;
+const VIOLATIONS_SHOWN_MAX: usize = 5;
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
 Four checkers examine the operations (A by versions, B and C by search, D by appended tokens), and the invariants are
 checked against the status reports of the nodes. The file holds one JSON object per line; a line may be a bare operation:
   {\"client\":1,\"key\":\"k\",\"action\":{\"do\":\"put\",\"value\":\"v\"},\"called_ns\":10,\"returned_ns\":20,
@@ -26,7 +26,7 @@ Exit codes: 0 everything holds; 1 something does not, or is not known; 2 the fil
 
 /// Arguments of `flotilla-lab check`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = AFTER)]
+#[command(after_help = AFTER_HELP)]
 pub struct CheckArgs {
     /// The record to check
     #[arg(long, value_name = "FILE")]
@@ -34,98 +34,105 @@ pub struct CheckArgs {
 }
 
 /// Reads the record, runs the checkers and prints their verdicts.
-pub fn run(common: &Common, args: &CheckArgs) -> Result<()> {
+pub fn run(common: &GlobalArgs, args: &CheckArgs) -> Result<()> {
     let path = &args.history;
-    let shown = path.display();
-    let file = File::open(path).map_err(|why| exit::misuse(format!("cannot open {shown}: {why}")))?;
+    let name = path.display();
+    let file =
+        File::open(path).map_err(|reason| exit::usage_error(format!("cannot open {name}: {reason}")))?;
     let lines = read::lines(BufReader::new(file));
-    let judged = recorded::judge(lines).map_err(|why| exit::misuse(format!("{shown}: {why}")))?;
-    if judged.history.is_empty() {
-        return Err(exit::misuse(format!("{shown} holds no operation, so there is nothing to judge")));
+    let result =
+        offline::check_lines(lines).map_err(|reason| exit::usage_error(format!("{name}: {reason}")))?;
+    if result.history.is_empty() {
+        return Err(exit::usage_error(format!("{name} holds no operation, so there is nothing to judge")));
     }
     if common.json {
-        output::json(&value(&judged))?;
+        output::json(&to_json(&result))?;
     } else {
-        output::raw(&[text(&judged).as_bytes()])?;
+        output::raw(&[format_text(&result).as_bytes()])?;
     }
-    if judged.holds() { Ok(()) } else { Err(exit::no("the record shows a promise that was not kept")) }
+    if result.passed() { Ok(()) } else { Err(exit::failure("the record shows a promise that was not kept")) }
 }
 
-fn text(judged: &Judged) -> String {
+fn format_text(result: &CheckedRun) -> String {
     let mut text = String::new();
-    let mut say = |words: &str| {
-        text += words;
+    let mut push_line = |line: &str| {
+        text += line;
         text += "\n";
     };
-    if let Some(run) = &judged.run {
-        say(&format!("{} run of {}; again with: {}", run.kind, run.version, run.again));
+    if let Some(run) = &result.run {
+        push_line(&format!("{} run of {}; again with: {}", run.kind, run.version, run.command));
     }
-    say(&format!("{} operations, {} views", judged.history.len(), judged.views));
-    for verdict in &judged.verdicts.each {
-        say(&verdict.to_string());
-        list(&verdict.violations, &mut say);
-        for (key, why) in verdict.open.iter().take(SHOWN_MAX) {
-            say(&format!("  open: key {key}: {why}"));
+    push_line(&format!("{} operations, {} views", result.history.len(), result.views));
+    for verdict in &result.verdicts.per_checker {
+        push_line(&verdict.to_string());
+        format_violations(&verdict.violations, &mut push_line);
+        for (key, reason) in verdict.undecided.iter().take(VIOLATIONS_SHOWN_MAX) {
+            push_line(&format!("  open: key {key}: {reason}"));
         }
     }
-    section("the checkers disagree", &judged.verdicts.disagreements, &mut say);
-    section("what nodes said of themselves, and faults that did not fire", &judged.invariants, &mut say);
-    section("what the run itself found", &judged.recorded, &mut say);
-    say(if judged.holds() { "everything holds" } else { "NOT everything holds" });
+    format_section("the checkers disagree", &result.verdicts.disagreements, &mut push_line);
+    format_section(
+        "what nodes said of themselves, and faults that did not fire",
+        &result.invariants,
+        &mut push_line,
+    );
+    format_section("what the run itself found", &result.recorded, &mut push_line);
+    push_line(if result.passed() { "everything holds" } else { "NOT everything holds" });
     text
 }
 
-fn section(title: &str, violations: &[Violation], say: &mut impl FnMut(&str)) {
+fn format_section(title: &str, violations: &[Violation], push_line: &mut impl FnMut(&str)) {
     if !violations.is_empty() {
-        say(&format!("{title}: {} VIOLATIONS", violations.len()));
-        list(violations, say);
+        push_line(&format!("{title}: {} VIOLATIONS", violations.len()));
+        format_violations(violations, push_line);
     }
 }
 
-fn list(violations: &[Violation], say: &mut impl FnMut(&str)) {
-    for violation in violations.iter().take(SHOWN_MAX) {
-        say(&format!("  {}: {}", violation.by, violation.what.replace('\n', "\n  ")));
+fn format_violations(violations: &[Violation], push_line: &mut impl FnMut(&str)) {
+    for violation in violations.iter().take(VIOLATIONS_SHOWN_MAX) {
+        push_line(&format!("  {}: {}", violation.check, violation.message.replace('\n', "\n  ")));
     }
-    if violations.len() > SHOWN_MAX {
-        say(&format!("  ... and {} more", violations.len() - SHOWN_MAX));
+    if violations.len() > VIOLATIONS_SHOWN_MAX {
+        push_line(&format!("  ... and {} more", violations.len() - VIOLATIONS_SHOWN_MAX));
     }
 }
 
-fn value(judged: &Judged) -> Value {
+fn to_json(result: &CheckedRun) -> Value {
     let verdict = |verdict: &Verdict| {
-        let open: Vec<_> = verdict.open.iter().map(|(key, why)| json!({ "key": key, "why": why })).collect();
+        let open: Vec<_> =
+            verdict.undecided.iter().map(|(key, reason)| json!({ "key": key, "why": reason })).collect();
         json!({
-            "by": verdict.by, "holds": verdict.holds(), "keys": verdict.keys, "open": open,
+            "by": verdict.checker, "holds": verdict.passed(), "keys": verdict.keys, "open": open,
             "violations": verdict.violations,
         })
     };
     json!({
-        "holds": judged.holds(),
-        "operations": judged.history.len(),
-        "views": judged.views,
-        "verdicts": judged.verdicts.each.iter().map(verdict).collect::<Vec<_>>(),
-        "disagreements": judged.verdicts.disagreements,
-        "invariants": judged.invariants,
-        "recorded": judged.recorded,
+        "holds": result.passed(),
+        "operations": result.history.len(),
+        "views": result.views,
+        "verdicts": result.verdicts.per_checker.iter().map(verdict).collect::<Vec<_>>(),
+        "disagreements": result.verdicts.disagreements,
+        "invariants": result.invariants,
+        "recorded": result.recorded,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use flotilla_checker::generate::{Break, Shape, broken, history};
-    use flotilla_checker::history::Line;
+    use flotilla_checker::generate::{Anomaly, HistoryShape, history, history_with_anomaly};
+    use flotilla_checker::history::HistoryLine;
 
-    fn told(history: Vec<flotilla_checker::history::Operation>) -> String {
-        text(&recorded::judge(history.into_iter().map(|op| Ok(Line::Op(op)))).unwrap())
+    fn check_and_format(history: Vec<flotilla_checker::history::Operation>) -> String {
+        format_text(&offline::check_lines(history.into_iter().map(|op| Ok(HistoryLine::Op(op)))).unwrap())
     }
 
     #[test]
-    fn a_verdict_names_the_key_and_the_operations() {
-        let shape = Shape::default();
-        let good = told(history(1, &shape));
+    fn violation_report_names_key_and_operations() {
+        let shape = HistoryShape::default();
+        let good = check_and_format(history(1, &shape));
         assert!(good.contains("A: holds") && good.ends_with("\neverything holds\n"), "{good}");
-        let bad = told(broken(1, &shape, Break::StaleRead).unwrap());
+        let bad = check_and_format(history_with_anomaly(1, &shape, Anomaly::StaleRead).unwrap());
         assert!(bad.contains("A: VIOLATED") && bad.contains("B: VIOLATED"), "{bad}");
         assert!(bad.contains("key key-") && bad.contains(" get -> "), "{bad}");
         assert!(bad.ends_with("\nNOT everything holds\n"), "{bad}");

@@ -16,7 +16,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use flotilla_cli::Common;
+use flotilla_cli::GlobalArgs;
 
 // The allocator of `flotilla`. The load generator shares CPUs with the nodes, so its allocator affects
 // results.
@@ -28,7 +28,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[command(name = "flotilla-lab", version, max_term_width = 110)]
 struct Args {
     #[command(flatten)]
-    common: Common,
+    common: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }

@@ -23,7 +23,7 @@ impl NodeBinary {
                 .with_file_name("flotilla"),
         };
         if !path.is_file() {
-            return Err(exit::misuse(format!(
+            return Err(exit::usage_error(format!(
                 "there is no flotilla binary at {}: build it with `make build`, or name one with --binary",
                 path.display()
             )));

@@ -5,11 +5,11 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use flotilla_checker::history::Line;
+use flotilla_checker::history::HistoryLine;
 use flotilla_checker::read::{self, ReadError};
-use flotilla_checker::report::{self, Night, Summary, Table};
+use flotilla_checker::report::{self, MarkdownTable, RunSummary, SoakReport};
 use flotilla_checker::sometimes;
-use flotilla_cli::{Common, exit, output};
+use flotilla_cli::{GlobalArgs, exit, output};
 use serde_json::json;
 
 /// What `report` takes.
@@ -22,7 +22,7 @@ index.html."
 pub struct ReportArgs {
     /// The records
     #[arg(required = true)]
-    records: Vec<PathBuf>,
+    histories: Vec<PathBuf>,
     /// Where the page goes (default: the record with the extension .html), or the directory for the pages of several
     #[arg(short, long)]
     output: Option<PathBuf>,
@@ -33,93 +33,100 @@ pub struct ReportArgs {
     /// A text file with the table of planted bugs, for the index: the first below a heading that has "planted" in it, or
     /// the first of all
     #[arg(long)]
-    planted: Option<PathBuf>,
+    mutants: Option<PathBuf>,
     /// Hold the runs against what must happen in a night of them: what never did is red in the index
     #[arg(long)]
-    night: bool,
+    soak: bool,
     /// The index's title
     #[arg(long, default_value = "Flotilla runs")]
     title: String,
 }
 
 /// `flotilla-lab report`: says where the page is, or that of all.
-pub fn run(common: &Common, args: &ReportArgs) -> Result<()> {
-    let page = match &args.records[..] {
-        [record] if !args.output.as_ref().is_some_and(|output| output.is_dir()) => one(record, args)?,
-        records => many(records, args)?,
+pub fn run(common: &GlobalArgs, args: &ReportArgs) -> Result<()> {
+    let page = match &args.histories[..] {
+        [history] if !args.output.as_ref().is_some_and(|output| output.is_dir()) => {
+            render_one(history, args)?
+        }
+        histories => render_many(histories, args)?,
     };
     let page = page.display().to_string();
     if common.json { output::json(&json!({ "page": page })) } else { output::line(format!("wrote {page}")) }
 }
 
-fn one(record: &Path, args: &ReportArgs) -> Result<PathBuf> {
-    if args.bugs.is_some() || args.planted.is_some() || args.night {
-        return Err(exit::misuse(
+fn render_one(history: &Path, args: &ReportArgs) -> Result<PathBuf> {
+    if args.bugs.is_some() || args.mutants.is_some() || args.soak {
+        return Err(exit::usage_error(
             "--bugs, --planted and --night belong to an index: give --output a directory",
         ));
     }
-    let output = args.output.clone().unwrap_or_else(|| record.with_extension("html"));
-    draw(record, &output)?;
+    let output = args.output.clone().unwrap_or_else(|| history.with_extension("html"));
+    render_page(history, &output)?;
     Ok(output)
 }
 
 /// Makes a page of a record.
-pub fn draw(record: &Path, output: &Path) -> Result<()> {
-    write(output.to_owned(), &report::page(&lines(record)?)).map(drop)
+pub fn render_page(history: &Path, output: &Path) -> Result<()> {
+    write(output.to_owned(), &report::page(&read_history(history)?)).map(drop)
 }
 
-fn many(records: &[PathBuf], args: &ReportArgs) -> Result<PathBuf> {
+fn render_many(histories: &[PathBuf], args: &ReportArgs) -> Result<PathBuf> {
     let directory = args.output.as_ref().ok_or_else(|| {
-        exit::misuse("several records need --output, the directory for their pages and index.html")
+        exit::usage_error("several records need --output, the directory for their pages and index.html")
     })?;
     std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let mut runs = Vec::new();
     let mut names = std::collections::BTreeSet::new();
-    for record in records {
-        let lines = lines(record)?;
-        let name = Path::new(record.file_name().unwrap_or_default()).with_extension("html");
+    for history in histories {
+        let lines = read_history(history)?;
+        let name = Path::new(history.file_name().unwrap_or_default()).with_extension("html");
         if !names.insert(name.clone()) {
-            return Err(exit::misuse(format!(
+            return Err(exit::usage_error(format!(
                 "two records would both become {}: rename one",
                 name.display()
             )));
         }
         write(directory.join(&name), &report::page(&lines))?;
-        runs.push(Summary::new(&lines, Some(name.display().to_string())));
+        runs.push(RunSummary::new(&lines, Some(name.display().to_string())));
     }
-    let night = Night {
+    let index = SoakReport {
         title: args.title.clone(),
         runs,
-        bugs: table(args.bugs.as_deref(), "ledger")?,
-        planted: table(args.planted.as_deref(), "planted")?,
-        wanted: if args.night { sometimes::ALL.map(|one| one.name.to_owned()).into() } else { Vec::new() },
-        ..Night::default()
+        bugs: read_table(args.bugs.as_deref(), "ledger")?,
+        mutants: read_table(args.mutants.as_deref(), "planted")?,
+        required_probes: if args.soak {
+            sometimes::ALL.map(|assertion| assertion.name.to_owned()).into()
+        } else {
+            Vec::new()
+        },
+        ..SoakReport::default()
     };
-    write(directory.join("index.html"), &report::index(&night))
+    write(directory.join("index.html"), &report::index(&index))
 }
 
-fn lines(record: &Path) -> Result<Vec<Line>> {
-    let name = record.display();
-    let file = File::open(record).map_err(|error| exit::misuse(format!("cannot read {name}: {error}")))?;
-    let mut found = Vec::new();
+fn read_history(history: &Path) -> Result<Vec<HistoryLine>> {
+    let name = history.display();
+    let file =
+        File::open(history).map_err(|error| exit::usage_error(format!("cannot read {name}: {error}")))?;
+    let mut lines = Vec::new();
     for line in read::lines(BufReader::new(file)) {
         match line {
-            Ok(line) => found.push(line),
+            Ok(line) => lines.push(line),
             // What was written before is still worth a page, which says that there is no verdict.
-            Err(cut @ ReadError::CutOff { .. }) => output::note(format!("{name}: {cut}")),
-            Err(error) => return Err(exit::misuse(format!("{name}: {error}"))),
+            Err(cut @ ReadError::Truncated { .. }) => output::stderr_line(format!("{name}: {cut}")),
+            Err(error) => return Err(exit::usage_error(format!("{name}: {error}"))),
         }
     }
-    Ok(found)
+    Ok(lines)
 }
 
-fn table(file: Option<&Path>, heading: &str) -> Result<Option<Table>> {
+fn read_table(file: Option<&Path>, heading: &str) -> Result<Option<MarkdownTable>> {
     let Some(file) = file else { return Ok(None) };
     let name = file.display();
     let text = std::fs::read_to_string(file)
-        .map_err(|error| exit::misuse(format!("cannot read {name}: {error}")))?;
-    let table = Table::read(&text, heading).or_else(|| Table::read(&text, ""));
-    table.map(Some).ok_or_else(|| exit::misuse(format!("{name} holds no table")))
+        .map_err(|error| exit::usage_error(format!("cannot read {name}: {error}")))?;
+    let table = MarkdownTable::read(&text, heading).or_else(|| MarkdownTable::read(&text, ""));
+    table.map(Some).ok_or_else(|| exit::usage_error(format!("{name} holds no table")))
 }
 
 fn write(path: PathBuf, page: &str) -> Result<PathBuf> {

@@ -1,8 +1,8 @@
 //! What GetShardsData reads and InsertShards installs.
 
-use super::data::{CLIENTS, Data, KEYS, Row};
-use super::mutation::Mutation;
-use super::shard::{Cursor, Phase, Shard};
+use super::data::{CLIENTS, KEYS, Row, ShardData};
+use super::mutation::MoveMutation;
+use super::shard::{Cursor, Shard, ShardPhase};
 
 /// An answer of the old owner. Each base chunk holds one key, the last also the lanes; each delta chunk one change.
 /// (Larger chunks are the same as several read from one state.)
@@ -25,21 +25,23 @@ impl Chunk {
     pub fn read(
         source: &Shard,
         cursor: Cursor,
-        seal_asked: bool,
-        mutation: Option<Mutation>,
+        seal_requested: bool,
+        mutation: Option<MoveMutation>,
     ) -> Option<Self> {
         let sealed = match source.phase {
-            Phase::BePulling { sealed } => sealed || seal_asked && mutation == Some(Mutation::LastBeforeSeal),
+            ShardPhase::BePulling { sealed } => {
+                sealed || seal_requested && mutation == Some(MoveMutation::LastChunkBeforeSeal)
+            }
             _ => false,
         };
         match cursor {
             Cursor::Base(index) => Some(Self::base(source, usize::from(index))),
-            Cursor::Delta(seen) => Self::delta(source, seen, sealed, mutation),
+            Cursor::Delta(after) => Self::delta(source, after, sealed, mutation),
         }
     }
 
     fn empty(source: &Shard, next: Cursor) -> Self {
-        let Data { counter, time, floor, .. } = source.data;
+        let ShardData { counter, time, floor, .. } = source.data;
         Self { rows: [None; KEYS], lanes: [None; CLIENTS], next, last: false, counter, time, floor }
     }
 
@@ -53,40 +55,41 @@ impl Chunk {
         chunk
     }
 
-    fn delta(source: &Shard, seen: u8, sealed: bool, mutation: Option<Mutation>) -> Option<Self> {
-        let beyond = |from: u8| source.changes.iter().copied().filter(move |number| *number > from);
-        if seen > source.changed && !mutation.is_some_and(Mutation::numbers_by_counter) {
+    fn delta(source: &Shard, after: u8, sealed: bool, mutation: Option<MoveMutation>) -> Option<Self> {
+        let changes_after =
+            |from: u8| source.change_log.iter().copied().filter(move |change_seq| *change_seq > from);
+        if after > source.last_change_seq && !mutation.is_some_and(MoveMutation::uses_write_counter) {
             return None;
         }
-        let Some(oldest) = beyond(seen).min() else {
-            let mut chunk = Self::empty(source, Cursor::Delta(seen));
+        let Some(oldest) = changes_after(after).min() else {
+            let mut chunk = Self::empty(source, Cursor::Delta(after));
             chunk.last = true;
             return sealed.then_some(chunk);
         };
-        let newest = beyond(seen).max().unwrap_or(oldest);
-        let next = if mutation == Some(Mutation::NextTooFar) { newest } else { oldest };
+        let newest = changes_after(after).max().unwrap_or(oldest);
+        let next = if mutation == Some(MoveMutation::CursorSkipsChanges) { newest } else { oldest };
         let mut chunk = Self::empty(source, Cursor::Delta(next));
-        chunk.last = sealed && beyond(next).next().is_none();
-        let items = source.changes.iter().enumerate().filter(|(_, number)| **number == oldest);
-        let items_max = if mutation == Some(Mutation::SplitCounter) { 1 } else { usize::MAX };
+        chunk.last = sealed && changes_after(next).next().is_none();
+        let items = source.change_log.iter().enumerate().filter(|(_, change_seq)| **change_seq == oldest);
+        let items_max = if mutation == Some(MoveMutation::WriteSplitAcrossChunks) { 1 } else { usize::MAX };
         items.take(items_max).for_each(|(item, _)| chunk.include(source, item, mutation));
         Some(chunk)
     }
 
-    fn include(&mut self, source: &Shard, item: usize, mutation: Option<Mutation>) {
+    fn include(&mut self, source: &Shard, item: usize, mutation: Option<MoveMutation>) {
         if item >= KEYS {
             self.lanes[item - KEYS] = Some(source.data.lanes[item - KEYS]);
-        } else if source.data.rows[item].is_some() || mutation != Some(Mutation::NoTombstones) {
+        } else if source.data.rows[item].is_some() || mutation != Some(MoveMutation::NoTombstones) {
             self.rows[item] = Some(source.data.rows[item]);
         }
     }
 
     /// Puts the chunk into the new owner's data.
-    pub fn install(&self, data: &mut Data, mutation: Option<Mutation>) {
+    pub fn install(&self, data: &mut ShardData, mutation: Option<MoveMutation>) {
         for (row, new) in data.rows.iter_mut().zip(self.rows) {
             *row = new.unwrap_or(*row);
         }
-        if mutation != Some(Mutation::SessionsStay) {
+        if mutation != Some(MoveMutation::SessionsNotCopied) {
             for (lane, new) in data.lanes.iter_mut().zip(self.lanes) {
                 *lane = new.unwrap_or(*lane);
             }
@@ -94,13 +97,13 @@ impl Chunk {
         if !self.last {
             return;
         }
-        if mutation != Some(Mutation::CounterStays) {
+        if mutation != Some(MoveMutation::CounterNotCopied) {
             data.counter = data.counter.max(self.counter);
         }
-        if mutation != Some(Mutation::TimeStays) {
+        if mutation != Some(MoveMutation::TimeNotCopied) {
             data.time = data.time.max(self.time);
         }
-        if mutation != Some(Mutation::FloorStays) {
+        if mutation != Some(MoveMutation::FloorNotCopied) {
             data.floor = data.floor.max(self.floor);
         }
     }

@@ -6,12 +6,12 @@ use super::schedule::{Op, OpKind};
 pub const KEYS: usize = 2;
 /// Clients, each with one lane.
 pub const CLIENTS: usize = 2;
-/// Replicated time at the beginning. It passes once, to [`LATER`].
-pub const NOW: u8 = 1;
+/// Replicated time at the beginning. It passes once, to [`LATER_TIME`].
+pub const START_TIME: u8 = 1;
 /// Replicated time once it has passed.
-pub const LATER: u8 = 2;
+pub const LATER_TIME: u8 = 2;
 /// For how long sessions are remembered.
-const WINDOW: u8 = 1;
+const SESSION_WINDOW: u8 = 1;
 
 /// A value: the tokens appended to it, oldest first, four bits each.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -48,12 +48,12 @@ pub struct Row {
     /// The shard's write counter at the last write of this key.
     pub version: u8,
     /// The replicated time at which the row expires; 0 is never.
-    pub expires: u8,
+    pub expires_at: u8,
 }
 
 /// Everything of a shard that must travel with it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Data {
+pub struct ShardData {
     /// The rows by key.
     pub rows: [Option<Row>; KEYS],
     /// The sequence number of each client's last write; 0 when there is no session row.
@@ -67,64 +67,64 @@ pub struct Data {
     pub floor: u8,
 }
 
-impl Default for Data {
+impl Default for ShardData {
     fn default() -> Self {
-        Self { rows: [None; KEYS], lanes: [0; CLIENTS], counter: 0, time: NOW, floor: 0 }
+        Self { rows: [None; KEYS], lanes: [0; CLIENTS], counter: 0, time: START_TIME, floor: 0 }
     }
 }
 
-impl Data {
+impl ShardData {
     /// A shard with a row under every key, written before the model begins.
     pub fn filled() -> Self {
         let mut data = Self::default();
         for key in 0..KEYS {
             data.counter += 1;
             let value = Value::default().append(15 - key as u8);
-            data.rows[key] = Some(Row { value, version: data.counter, expires: 0 });
+            data.rows[key] = Some(Row { value, version: data.counter, expires_at: 0 });
         }
         data
     }
 
     /// The row of `key` as a reader sees it: an expired one is hidden, whether or not it was swept.
-    pub fn live(&self, key: usize) -> Option<Row> {
-        self.rows[key].filter(|row| row.expires == 0 || row.expires > self.time)
+    pub fn live_row(&self, key: usize) -> Option<Row> {
+        self.rows[key].filter(|row| row.expires_at == 0 || row.expires_at > self.time)
     }
 
     /// Whether `op` changes a row: a compare may fail, and a key to be deleted may be absent. What changes nothing
     /// leaves the counter alone, but is remembered like any other outcome.
-    pub fn changes(&self, op: Op) -> bool {
+    pub fn is_changed_by(&self, op: Op) -> bool {
         match op.kind {
             OpKind::Append | OpKind::PutWithTtl => true,
-            OpKind::Delete => self.live(op.key).is_some(),
-            OpKind::AppendIfAbsent => self.live(op.key).is_none(),
+            OpKind::Delete => self.live_row(op.key).is_some(),
+            OpKind::AppendIfAbsent => self.live_row(op.key).is_none(),
         }
     }
 
     /// The floor after a command issued at some time: the window counts from the greater of that and the shard's time.
     pub fn floor_after(&self, issued_at: u8) -> u8 {
-        self.floor.max(self.time.max(issued_at) - WINDOW)
+        self.floor.max(self.time.max(issued_at) - SESSION_WINDOW)
     }
 
     /// The rows and lanes go; counter, time and floor stay, as they only grow.
-    pub fn forget_rows(&mut self) {
+    pub fn clear_rows(&mut self) {
         (self.rows, self.lanes) = ([None; KEYS], [0; CLIENTS]);
     }
 
     /// Applies `op` with the counter already raised.
     pub fn write(&mut self, op: Op, token: u8) {
-        if !self.changes(op) {
+        if !self.is_changed_by(op) {
             return;
         }
         let version = self.counter;
         self.rows[op.key] = match op.kind {
             OpKind::Append | OpKind::AppendIfAbsent => {
-                let old = self.live(op.key);
-                let expires = old.map_or(0, |row| row.expires);
+                let old = self.live_row(op.key);
+                let expires_at = old.map_or(0, |row| row.expires_at);
                 let value = old.map_or(Value::default(), |row| row.value).append(token);
-                Some(Row { value, version, expires })
+                Some(Row { value, version, expires_at })
             }
             OpKind::PutWithTtl => {
-                Some(Row { value: Value::default().append(token), version, expires: LATER })
+                Some(Row { value: Value::default().append(token), version, expires_at: LATER_TIME })
             }
             OpKind::Delete => None,
         };

@@ -17,13 +17,13 @@
 //! ```
 //!
 //! * [`schedule`]: the bounds: owners of each shard by config, writes of each client.
-//! * [`data`], [`shard`], [`state`]: what is held; [`promise`] is what clients were promised, the oracle.
-//! * [`moves`], `writes`, `handover`: the rules, each with its guard; [`chunk`] is what a copy carries.
-//! * [`network`], `memory`: which steps are possible, and what they leave under way.
+//! * [`data`], [`shard`], [`state`]: what is held; [`oracle`] is what clients were promised, the oracle.
+//! * [`moves`], `writes`, `move_commands`: the rules, each with its guard; [`chunk`] is what a copy carries.
+//! * [`network`], `in_flight`: which steps are possible, and what they leave under way.
 //! * [`properties`], `liveness`: what must hold, and that everything settles.
 //! * [`mutation`]: the guards that can be taken out.
 //!
-//! Invariants of the model itself: every step raises [`State::progress`], so no run goes on for ever; a
+//! Invariants of the model itself: every step raises [`MoveState::progress`], so no run goes on for ever; a
 //! handler never looks at another group's state, except through a message that could have carried it.
 //!
 //! Absent: Raft (a group has a leader whenever it is asked), rows larger than a chunk, the throttle and the
@@ -31,21 +31,21 @@
 
 pub mod chunk;
 pub mod data;
-mod handover;
+mod in_flight;
 mod liveness;
-mod memory;
 pub mod migration;
+mod move_commands;
 pub mod moves;
 pub mod mutation;
 pub mod network;
-pub mod promise;
+pub mod oracle;
 pub mod properties;
 pub mod schedule;
 pub mod shard;
 pub mod state;
 mod writes;
 
-pub use moves::Moves;
-pub use mutation::Mutation;
+pub use moves::MoveModel;
+pub use mutation::MoveMutation;
 pub use schedule::Schedule;
-pub use state::State;
+pub use state::MoveState;

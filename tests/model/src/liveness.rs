@@ -2,72 +2,78 @@
 
 use stateright::Model;
 
-use super::moves::Moves;
-use super::mutation::Mutation;
-use super::network::Step;
+use super::moves::MoveModel;
+use super::mutation::MoveMutation;
+use super::network::MoveStep;
 use super::schedule::Gid;
-use super::shard::{Cursor, Phase, Shard, bit};
-use super::state::State;
+use super::shard::{Cursor, Shard, ShardPhase, config_bit};
+use super::state::MoveState;
 
-impl Moves {
+impl MoveModel {
     /// Whether nothing is left to do.
-    pub(super) fn is_settled(&self, state: &State) -> bool {
-        let last = self.schedule.last();
-        let answered = (0..self.schedule.scripts.len())
-            .all(|client| usize::from(state.heard[client]) == self.schedule.scripts[client].len());
-        let rests = |(gid, number, shard): (Gid, usize, &Shard)| {
-            let owner = self.schedule.owner(number, last);
-            let owed = self.schedule.moves(number).filter(|n| shard.debts & bit(*n) != 0);
-            let owes_the_living =
-                owed.map(|n| self.schedule.owner(number, n - 1)).any(|to| self.is_alive(state, to));
-            let phase = if gid == owner { Phase::Serving } else { Phase::Absent };
-            !self.is_alive(state, gid) || shard.at == last && shard.phase == phase && !owes_the_living
+    pub(super) fn is_settled(&self, state: &MoveState) -> bool {
+        let last = self.schedule.last_config();
+        let all_replied = (0..self.schedule.scripts.len())
+            .all(|client| usize::from(state.replies_received[client]) == self.schedule.scripts[client].len());
+        let is_shard_settled = |(gid, shard_id, shard): (Gid, usize, &Shard)| {
+            let owner = self.schedule.owner(shard_id, last);
+            let pending_gc =
+                self.schedule.moves(shard_id).filter(|n| shard.pending_source_gc & config_bit(*n) != 0);
+            let gc_pending_on_live_group =
+                pending_gc.map(|n| self.schedule.owner(shard_id, n - 1)).any(|to| self.is_alive(state, to));
+            let phase = if gid == owner { ShardPhase::Serving } else { ShardPhase::Absent };
+            !self.is_alive(state, gid)
+                || shard.config == last && shard.phase == phase && !gc_pending_on_live_group
         };
-        let adopted = |gid: Gid| state.groups[usize::from(gid)].cfg == last || !self.is_alive(state, gid);
-        answered && state.gids().all(adopted) && state.all().all(rests)
+        let has_adopted =
+            |gid: Gid| state.groups[usize::from(gid)].config == last || !self.is_alive(state, gid);
+        all_replied && state.gids().all(has_adopted) && state.all_shards().all(is_shard_settled)
     }
 
     /// Whether some step that its sender retries for as long as its own state calls for it would have an
     /// effect. Messages merely left over in the network do not count: they may be lost.
-    pub(super) fn can_go_on(&self, state: &State) -> bool {
+    pub(super) fn can_make_progress(&self, state: &MoveState) -> bool {
         let mut steps = Vec::new();
         self.actions(state, &mut steps);
         let mut retried = steps.into_iter().filter(|step| self.is_retried(state, step));
         retried.any(|step| self.next_state(state, step).is_some())
     }
 
-    fn is_retried(&self, state: &State, step: &Step) -> bool {
+    fn is_retried(&self, state: &MoveState, step: &MoveStep) -> bool {
         match step {
-            Step::Adopt(..) | Step::HearExpired(..) | Step::Abort(..) => true,
-            Step::Drop(shard, num) => {
-                let asker = self.request(state, self.schedule.owner(*shard, *num), *shard);
-                asker.is_some_and(|(_, _, _, asked, _)| asked == *num)
+            MoveStep::Adopt(..) | MoveStep::ReceiveExpired(..) | MoveStep::Abort(..) => true,
+            MoveStep::Drop(shard, num) => {
+                let pull_request = self.pull_request(state, self.schedule.owner(*shard, *num), *shard);
+                pull_request.is_some_and(|(_, _, _, requested_num, _)| requested_num == *num)
             }
-            Step::Write(client, seq, _) => *seq == state.heard[*client] + 1,
-            Step::Hear(client) => self.has_stored_answer(state, *client),
-            Step::Insert(request) => self.request(state, request.1, request.0) == Some(*request),
-            Step::Seal(shard, num, _) => {
-                let asker = self.request(state, self.schedule.owner(*shard, *num), *shard);
-                asker.is_some_and(|(_, _, _, asked, cursor)| {
-                    asked == *num && matches!(cursor, Cursor::Delta(_))
+            MoveStep::Write(client, seq, _) => *seq == state.replies_received[*client] + 1,
+            MoveStep::ReceiveReply(client) => self.has_cached_reply(state, *client),
+            MoveStep::Insert(request) => self.pull_request(state, request.1, request.0) == Some(*request),
+            MoveStep::Seal(shard, num, _) => {
+                let pull_request = self.pull_request(state, self.schedule.owner(*shard, *num), *shard);
+                pull_request.is_some_and(|(_, _, _, requested_num, cursor)| {
+                    requested_num == *num && matches!(cursor, Cursor::Delta(_))
                 })
             }
-            Step::Delete(shard, num) | Step::Acknowledge(shard, num) => {
-                let debtor = state.shard(self.owner(*shard, *num), *shard);
-                debtor.debts & bit(*num) != 0
-                    && (debtor.at == *num || !self.has_mutation(Mutation::DebtEndsWithConfig))
+            MoveStep::Delete(shard, num) | MoveStep::Acknowledge(shard, num) => {
+                let target = state.shard(self.owner(*shard, *num), *shard);
+                target.pending_source_gc & config_bit(*num) != 0
+                    && (target.config == *num || !self.has_mutation(MoveMutation::PendingGcEndsWithConfig))
             }
-            Step::InsertPast(..) | Step::Tick(..) | Step::Expire(..) | Step::Die => false,
+            MoveStep::InsertStale(..) | MoveStep::Tick(..) | MoveStep::Expire(..) | MoveStep::GroupFails => {
+                false
+            }
         }
     }
 
     /// Whether a retry of the client's present write would be answered from its session row.
-    fn has_stored_answer(&self, state: &State, client: usize) -> bool {
-        let seq = state.heard[client] + 1;
+    fn has_cached_reply(&self, state: &MoveState, client: usize) -> bool {
+        let seq = state.replies_received[client] + 1;
         let Some(op) = self.schedule.scripts[client].get(usize::from(seq) - 1) else { return false };
-        state.servers(op.shard).any(|gid| {
+        state.serving_groups(op.shard).any(|gid| {
             let data = state.shard(gid, op.shard).data;
-            self.is_alive(state, gid) && self.live_lane(&data, client, data.floor_after(op.issued_at)) == seq
+            self.is_alive(state, gid)
+                && self.session_seq(&data, client, data.floor_after(op.issued_at)) == seq
         })
     }
 }

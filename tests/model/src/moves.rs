@@ -1,21 +1,21 @@
 //! The model's rules, and how a group follows the configs.
 
-use super::mutation::Mutation;
-use super::schedule::{Gid, NOBODY, Schedule};
-use super::shard::{Cursor, Phase, Shard};
-use super::state::State;
+use super::mutation::MoveMutation;
+use super::schedule::{Gid, Schedule, UNASSIGNED};
+use super::shard::{Cursor, Shard, ShardPhase};
+use super::state::MoveState;
 
 /// The move protocol under one schedule, whole or with one guard taken out.
 #[derive(Clone, Debug)]
-pub struct Moves {
+pub struct MoveModel {
     /// The bounds.
     pub schedule: Schedule,
     /// The guard taken out.
-    pub mutation: Option<Mutation>,
+    pub mutation: Option<MoveMutation>,
 }
 
-impl Moves {
-    pub(super) fn has_mutation(&self, mutation: Mutation) -> bool {
+impl MoveModel {
+    pub(super) fn has_mutation(&self, mutation: MoveMutation) -> bool {
         self.mutation == Some(mutation)
     }
 
@@ -24,38 +24,41 @@ impl Moves {
     }
 
     /// AdoptConfig(m): every number in order, none skipped.
-    pub(super) fn adopt(&self, state: &State, gid: Gid, num: u8) -> Option<State> {
-        let cfg = state.groups[usize::from(gid)].cfg;
-        if num <= cfg || num != cfg + 1 && !self.has_mutation(Mutation::SkipConfigs) {
+    pub(super) fn adopt(&self, state: &MoveState, gid: Gid, num: u8) -> Option<MoveState> {
+        let cfg = state.groups[usize::from(gid)].config;
+        if num <= cfg || num != cfg + 1 && !self.has_mutation(MoveMutation::SkipConfigs) {
             return None;
         }
         let mut next = state.clone();
-        next.groups[usize::from(gid)].cfg = num;
-        for shard in 0..self.schedule.chains.len() {
+        next.groups[usize::from(gid)].config = num;
+        for shard in 0..self.schedule.owner_chains.len() {
             self.advance(&mut next, gid, shard);
         }
         Some(next)
     }
 
     /// Takes a settled shard through the configs that its group has adopted, up to the next change of owner.
-    pub(super) fn advance(&self, state: &mut State, gid: Gid, number: usize) {
-        let cfg = state.groups[usize::from(gid)].cfg;
-        let shard = state.shard_mut(gid, number);
-        while shard.at < cfg {
+    pub(super) fn advance(&self, state: &mut MoveState, gid: Gid, shard_id: usize) {
+        let cfg = state.groups[usize::from(gid)].config;
+        let shard = state.shard_mut(gid, shard_id);
+        while shard.config < cfg {
             let settled = match shard.phase {
-                Phase::Absent => true,
-                Phase::Serving => shard.debts == 0 || !self.has_mutation(Mutation::HandOnWaits),
-                Phase::Pulling { .. } | Phase::BePulling { .. } => false,
+                ShardPhase::Absent => true,
+                ShardPhase::Serving => {
+                    shard.pending_source_gc == 0 || !self.has_mutation(MoveMutation::NextMoveWaitsForGc)
+                }
+                ShardPhase::Pulling { .. } | ShardPhase::BePulling { .. } => false,
             };
             if !settled {
                 return;
             }
-            let next = if self.has_mutation(Mutation::SkipConfigs) { cfg } else { shard.at + 1 };
-            let (before, after) = (self.owner(number, shard.at), self.owner(number, next));
-            shard.at = next;
-            let gives = shard.phase == Phase::Serving || self.has_mutation(Mutation::DroppedIsGivenAway);
-            if before != after && before == gid && gives {
-                shard.phase = Phase::BePulling { sealed: false };
+            let next = if self.has_mutation(MoveMutation::SkipConfigs) { cfg } else { shard.config + 1 };
+            let (before, after) = (self.owner(shard_id, shard.config), self.owner(shard_id, next));
+            shard.config = next;
+            let can_hand_off =
+                shard.phase == ShardPhase::Serving || self.has_mutation(MoveMutation::DroppedShardHandedOff);
+            if before != after && before == gid && can_hand_off {
+                shard.phase = ShardPhase::BePulling { sealed: false };
             } else if before != after && after == gid {
                 self.enter_pulling(shard, before);
             }
@@ -63,7 +66,7 @@ impl Moves {
     }
 
     fn enter_pulling(&self, shard: &mut Shard, from: Gid) {
-        shard.phase = if from == NOBODY { Phase::Serving } else { Phase::Pulling { from } };
+        shard.phase = if from == UNASSIGNED { ShardPhase::Serving } else { ShardPhase::Pulling { from } };
         shard.cursor = Cursor::Base(0);
     }
 }

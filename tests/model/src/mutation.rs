@@ -2,88 +2,94 @@
 
 /// A mistake that an implementation could make.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Mutation {
+pub enum MoveMutation {
     /// InsertShards does not compare the config number.
-    InsertNum,
+    InsertIgnoresConfig,
     /// InsertShards does not ask whether the shard is Pulling.
-    InsertState,
+    InsertIgnoresPhase,
     /// InsertShards does not compare the cursor.
-    InsertCursor,
+    InsertIgnoresCursor,
     /// GetShardsData is answered whatever config it names.
-    GetNum,
+    GetIgnoresConfig,
     /// Seal is obeyed whatever config it names.
-    SealNum,
+    SealIgnoresConfig,
     /// Seal is obeyed during the base copy.
-    SealInBase,
+    SealInBasePhase,
     /// DeleteShards is obeyed whatever config it names.
-    DeleteNum,
+    DeleteIgnoresConfig,
     /// The acknowledgement settles whatever is owed.
-    AckNum,
+    AckIgnoresConfig,
     /// A sealed shard still takes writes.
-    SealedWrites,
+    WritesAfterSeal,
     /// A seal that is asked for again is not answered again.
-    SealOnce,
+    SealNotIdempotent,
     /// Session rows stay behind.
-    SessionsStay,
+    SessionsNotCopied,
     /// The write counter stays behind.
-    CounterStays,
+    CounterNotCopied,
     /// Replicated time stays behind.
-    TimeStays,
+    TimeNotCopied,
     /// The session floor stays behind.
-    FloorStays,
+    FloorNotCopied,
     /// A key deleted while its shard is copied leaves no tombstone.
     NoTombstones,
     /// Change rows begin only when the base copy has ended.
-    LateChangeRows,
+    ChangeLogStartsLate,
     /// A key that changes again keeps its first change row.
-    FirstChangeRow,
+    ChangeLogKeepsFirstEntry,
     /// `next` is set past the last change row really included.
-    NextTooFar,
+    CursorSkipsChanges,
     /// Change rows are numbered by the write counter, and those of one write are split between chunks.
-    SplitCounter,
+    WriteSplitAcrossChunks,
     /// A failed compare leaves no change row for its session.
-    FailureUnrecorded,
+    FailedCompareNotLogged,
     /// Change rows are numbered by the write counter, which a failed compare does not raise.
-    NumberedByCounter,
+    ChangeLogUsesWriteCounter,
     /// Session rows at or below the floor are still obeyed while they are there.
-    GoneRowsObeyed,
+    ExpiredSessionsUsed,
     /// The last delta is read before the seal is applied.
-    LastBeforeSeal,
+    LastChunkBeforeSeal,
     /// A DeleteShardsData that is already done is refused.
-    RefuseOldDelete,
+    DeleteNotIdempotent,
     /// A group adopts the newest config at once.
     SkipConfigs,
     /// An unsealed BePulling answers with the new config's number.
-    AnswerNewNum,
+    SourceRepliesWithNewConfig,
     /// The rows of a deleted incarnation stay visible.
     OldRowsVisible,
     /// A shard is handed on only when its previous owner has deleted.
-    HandOnWaits,
+    NextMoveWaitsForGc,
     /// DeleteShards is obeyed by an unsealed source.
     DeleteUnsealed,
     /// A sealed source aborts.
     AbortSealed,
     /// An *aborted* makes the asker drop whatever it pulls.
-    DropNum,
+    DropIgnoresConfig,
     /// What was copied before an abort stays visible.
     DropKeepsRows,
     /// A group that dropped a move gives the shard away all the same when its time ends.
-    DroppedIsGivenAway,
+    DroppedShardHandedOff,
     /// A debt is pursued only while its shard is still at the config of the move.
-    DebtEndsWithConfig,
+    PendingGcEndsWithConfig,
     /// The old owner forgets to whom it handed the shard.
-    NoHandedTo,
+    NoNextOwnerHint,
 }
 
-impl Mutation {
+impl MoveMutation {
     /// Whether a change row's number is the write counter after the write.
-    pub fn numbers_by_counter(self) -> bool {
-        matches!(self, Self::NumberedByCounter | Self::SplitCounter)
+    pub fn uses_write_counter(self) -> bool {
+        matches!(self, Self::ChangeLogUsesWriteCounter | Self::WriteSplitAcrossChunks)
     }
 
     /// Whether messages of moves already over can still do harm, so that the network must remember them.
     /// (With the guards in place they are refused for ever, and forgetting them changes nothing.)
-    pub fn revives_old_messages(self) -> bool {
-        matches!(self, Self::InsertNum | Self::InsertState | Self::InsertCursor | Self::GetNum)
+    pub fn needs_stale_messages(self) -> bool {
+        matches!(
+            self,
+            Self::InsertIgnoresConfig
+                | Self::InsertIgnoresPhase
+                | Self::InsertIgnoresCursor
+                | Self::GetIgnoresConfig
+        )
     }
 }

@@ -1,6 +1,6 @@
 //! One shard as one group's log holds it.
 
-use super::data::{CLIENTS, Data, KEYS};
+use super::data::{CLIENTS, KEYS, ShardData};
 use super::schedule::Gid;
 
 /// How far a copy has come.
@@ -14,7 +14,7 @@ pub enum Cursor {
 
 /// Where a shard stands in its life at a group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Phase {
+pub enum ShardPhase {
     /// Not here.
     Absent,
     /// Being copied from `from`; does not serve.
@@ -35,68 +35,68 @@ pub enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Shard {
     /// The config this shard has processed.
-    pub at: u8,
+    pub config: u8,
     /// Its phase.
-    pub phase: Phase,
+    pub phase: ShardPhase,
     /// What the copy asks for next; the start when there is none.
     pub cursor: Cursor,
     /// Rows, sessions, counter, time, floor.
-    pub data: Data,
+    pub data: ShardData,
     /// Change rows: for each key, then for each lane, the number of its last change; 0 is none.
-    pub changes: [u8; KEYS + CLIENTS],
+    pub change_log: [u8; KEYS + CLIENTS],
     /// The number of the last change row since the shard began to leave.
-    pub changed: u8,
+    pub last_change_seq: u8,
     /// Configs (as bits) whose move was installed here.
     pub installed: u8,
     /// Configs (as bits) whose previous owner has not yet been seen to delete.
-    pub debts: u8,
+    pub pending_source_gc: u8,
     /// To whom this group handed the shard last.
-    pub handed_to: Option<Gid>,
+    pub next_owner: Option<Gid>,
 }
 
 impl Shard {
     /// Not here, at config 1.
     pub fn absent() -> Self {
         Self {
-            at: 1,
-            phase: Phase::Absent,
+            config: 1,
+            phase: ShardPhase::Absent,
             cursor: Cursor::Base(0),
-            data: Data::default(),
-            changes: [0; KEYS + CLIENTS],
-            changed: 0,
+            data: ShardData::default(),
+            change_log: [0; KEYS + CLIENTS],
+            last_change_seq: 0,
             installed: 0,
-            debts: 0,
-            handed_to: None,
+            pending_source_gc: 0,
+            next_owner: None,
         }
     }
 
     /// Whether reads and writes are answered.
-    pub fn serves(&self) -> bool {
-        matches!(self.phase, Phase::Serving | Phase::BePulling { sealed: false })
+    pub fn is_serving(&self) -> bool {
+        matches!(self.phase, ShardPhase::Serving | ShardPhase::BePulling { sealed: false })
     }
 
     /// Whether the shard is being copied away.
     pub fn is_source(&self) -> bool {
-        matches!(self.phase, Phase::BePulling { .. })
+        matches!(self.phase, ShardPhase::BePulling { .. })
     }
 
     /// Whether the move of `num` is past at this source: deleted, or already at a later config.
     pub fn is_past(&self, num: u8) -> bool {
-        self.at > num || self.at == num && self.phase == Phase::Absent
+        self.config > num || self.config == num && self.phase == ShardPhase::Absent
     }
 
     /// The copy is over: no change rows are needed any more.
-    pub fn forget_changes(&mut self) {
-        (self.changes, self.changed) = (Default::default(), 0);
+    pub fn clear_change_log(&mut self) {
+        (self.change_log, self.last_change_seq) = (Default::default(), 0);
     }
 
     /// What a replica's answer to GetShardsData depends on, and nothing else.
-    pub fn snapshot(&self) -> Self {
-        Self { installed: 0, debts: 0, handed_to: None, ..*self }
+    pub fn transfer_state(&self) -> Self {
+        Self { installed: 0, pending_source_gc: 0, next_owner: None, ..*self }
     }
 }
 
 /// The bit of config `num`.
-pub fn bit(num: u8) -> u8 {
+pub fn config_bit(num: u8) -> u8 {
     1 << num
 }

@@ -12,104 +12,109 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::SimClock;
-use crate::drive::Drive;
+use crate::host_disk::HostDisk;
 
 /// One machine. Its state is behind a lock that is never held across an await.
-pub struct Machine {
+pub struct Host {
     /// Its wall clock, which goes on while no node runs.
     pub clock: Arc<SimClock>,
     /// Its disk, which stays when a node ends.
-    pub drive: Drive,
+    pub disk: HostDisk,
     /// What all its lives' tasks belong to, so that they can be paused.
     pub process: Process,
     /// What it does now.
-    pub state: Mutex<State>,
+    pub state: Mutex<HostState>,
 }
 
 /// What a machine does now.
-pub struct State {
+pub struct HostState {
     /// How many lives it has begun.
-    pub lives: u64,
+    pub incarnation: u64,
     /// How many starts have failed in a row.
-    pub failures: u32,
+    pub start_failures: u32,
     /// How many looks in a row have found a stopped replica.
-    pub unwell: u32,
+    pub unhealthy_polls: u32,
     /// The present one.
-    pub life: Life,
+    pub status: NodeStatus,
 }
 
 /// Whether a machine runs.
-pub enum Life {
+pub enum NodeStatus {
     /// Nothing runs.
     Down,
     /// The node ends politely.
-    Stopping(Alive),
+    Stopping(NodeIncarnation),
     /// The node is starting.
-    Starting(Alive),
+    Starting(NodeIncarnation),
     /// The node runs.
-    Up(Box<Node>, Alive),
+    Up(Box<Node>, NodeIncarnation),
 }
 
 /// What ends with a life.
 #[derive(Clone)]
-pub struct Alive {
+pub struct NodeIncarnation {
     /// Cancelled when it is over.
     pub token: CancellationToken,
     /// The node's environment.
     pub env: Environment,
 }
 
-impl Machine {
+impl Host {
     /// A machine on which nothing has run yet.
-    pub fn new(clock: Arc<SimClock>, drive: Drive) -> Self {
-        let state = Mutex::new(State { lives: 0, failures: 0, unwell: 0, life: Life::Down });
-        Self { clock, drive, process: Process::simulated(), state }
+    pub fn new(clock: Arc<SimClock>, disk: HostDisk) -> Self {
+        let state = Mutex::new(HostState {
+            incarnation: 0,
+            start_failures: 0,
+            unhealthy_polls: 0,
+            status: NodeStatus::Down,
+        });
+        Self { clock, disk, process: Process::simulated(), state }
     }
 
     /// Whether a node runs or starts here.
-    pub fn is_on(&self) -> bool {
-        !matches!(self.state.lock().life, Life::Down)
+    pub fn is_running(&self) -> bool {
+        !matches!(self.state.lock().status, NodeStatus::Down)
     }
 
     /// How many lives it has begun.
-    pub fn lives(&self) -> u64 {
-        self.state.lock().lives
+    pub fn incarnation(&self) -> u64 {
+        self.state.lock().incarnation
     }
 
     /// What the running node says, if there is one.
-    pub fn ask<T>(&self, question: impl FnOnce(&Node) -> T) -> Option<T> {
-        match &self.state.lock().life {
-            Life::Up(node, _) => Some(question(node)),
+    pub fn with_node<T>(&self, f: impl FnOnce(&Node) -> T) -> Option<T> {
+        match &self.state.lock().status {
+            NodeStatus::Up(node, _) => Some(f(node)),
             _ => None,
         }
     }
 
-    /// Why replicas of the running node have stopped; empty: none has. With `deep`, also which ones cannot read their rows.
-    pub fn problems(&self, deep: bool) -> String {
-        let problem = |node: &Node, replica: ReplicaStatus| match replica.problem.is_empty() {
-            false => Some(replica.problem),
-            true if deep && node.digest(GroupId(replica.gid)).is_none() => {
+    /// Why replicas of the running node have stopped; empty: none has. With `check_data`, also which ones cannot read their rows.
+    pub fn problems(&self, check_data: bool) -> String {
+        let problem = |node: &Node, replica: ReplicaStatus| match replica.last_error.is_empty() {
+            false => Some(replica.last_error),
+            true if check_data && node.digest(GroupId(replica.gid)).is_none() => {
                 Some(format!("group {} is corrupt: its rows cannot be read", replica.gid))
             }
             true => None,
         };
         let problems = |node: &Node| {
-            let replicas = node.report().replicas.into_iter();
+            let replicas = node.status().replicas.into_iter();
             replicas.filter_map(|replica| problem(node, replica)).collect::<Vec<_>>().join("; ")
         };
-        self.ask(problems).unwrap_or_default()
+        self.with_node(problems).unwrap_or_default()
     }
 
     /// For how many looks in a row, this one included, a replica of the running node has been found unwell.
-    pub fn unwell(&self, deep: bool) -> u32 {
-        let unwell = !self.problems(deep).is_empty();
+    pub fn poll_unhealthy(&self, check_data: bool) -> u32 {
+        let is_unhealthy = !self.problems(check_data).is_empty();
         let mut state = self.state.lock();
-        state.unwell = if unwell { state.unwell + 1 } else { 0 };
-        state.unwell
+        state.unhealthy_polls = if is_unhealthy { state.unhealthy_polls + 1 } else { 0 };
+        state.unhealthy_polls
     }
 
     /// Why the node gave up, if it did.
-    pub fn gave_up(&self) -> Option<Result<(), NodeError>> {
-        self.ask(|node| node.stopped().now_or_never()).flatten()
+    pub fn exit_result(&self) -> Option<Result<(), NodeError>> {
+        self.with_node(|node| node.stopped().now_or_never()).flatten()
     }
 }

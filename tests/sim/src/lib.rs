@@ -16,25 +16,27 @@
 //!   others. One tokio thread with paused time runs them all, so that a minute takes a second.
 //! * Everything follows from the seed, to the last message: one process runs one seed ([`runner`] starts many), and libc's
 //!   `getrandom` is answered from the seed too. Two runs of a seed have equal traces.
-//! * A failure prints the one line that runs it again, and [`shrink`] makes it smaller. [`matrix`] is the table of trouble at
+//! * A failure prints the one line that runs it again, and [`shrink`] makes it smaller. [`fault_matrix`] is the table of trouble at
 //!   each step of a move. [`tcp`] is another, smaller simulation, with real HTTP/2 in it.
 //!
 //! Absent: processes. Memory is shared, and a node's work takes no time; but a node can be paused as a process can.
 
 pub mod clock;
-pub mod counts;
+pub mod counters;
 pub mod disk;
-pub mod drive;
+pub mod fault_matrix;
+pub mod final_checks;
 pub mod host;
+pub mod host_disk;
 #[cfg(test)]
 mod idle_test;
 pub mod liveness;
-pub mod matrix;
 pub mod migration_workload;
 pub mod monitor;
 pub mod mutants;
 pub mod nemesis;
 pub mod net;
+pub mod objstore;
 pub mod observe;
 pub mod output;
 pub mod partition;
@@ -45,14 +47,12 @@ pub mod quiescence;
 mod reset;
 mod restore_workload;
 pub mod run;
+pub mod run_status;
 pub mod runner;
 #[cfg(test)]
 mod scenarios_test;
 pub mod shrink;
-pub mod stage;
 mod stale_replay;
-pub mod store;
 pub mod tcp;
 pub mod trace;
-pub mod verdict;
 pub mod world;

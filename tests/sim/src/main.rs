@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Parser;
-use flotilla_checker::history::Line;
+use flotilla_checker::history::HistoryLine;
 use flotilla_sim::plan::Overrides;
-use flotilla_sim::run::{self, Outcome};
-use flotilla_sim::runner::{self, Child, Farm, Summary};
-use flotilla_sim::{matrix, mutants, output, shrink, stage};
+use flotilla_sim::run::{self, RunOutcome};
+use flotilla_sim::runner::{self, SeedProcess, SeedRunner, SeedSummary};
+use flotilla_sim::{fault_matrix, mutants, output, run_status, shrink};
 
 // Not the server's: wiki/decisions/0018.
 #[global_allocator]
@@ -23,7 +23,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// A whole cluster in one process, from one seed. Exit code 1: something was wrong; 2: misuse, or the output was lost.
 #[derive(Parser, Debug)]
 #[command(name = "flotilla-sim", version)]
-struct Options {
+struct CliArgs {
     /// Run this seed.
     #[arg(long)]
     seed: Option<u64>,
@@ -54,7 +54,7 @@ struct Options {
     mutants: mutants::MutantArguments,
     /// Write the record to this file.
     #[arg(long, requires = "seed")]
-    record: Option<PathBuf>,
+    history: Option<PathBuf>,
     /// Write a report page to this file.
     #[arg(long, requires = "seed")]
     report: Option<PathBuf>,
@@ -69,7 +69,7 @@ struct Options {
     pages: PathBuf,
     /// How many seconds of real time a seed may take.
     #[arg(long, default_value_t = 300, conflicts_with = "mutants")]
-    patience: u64,
+    timeout: u64,
     /// Write what the nodes log to standard error.
     #[arg(long, requires = "seed")]
     log: bool,
@@ -79,15 +79,15 @@ struct Options {
 }
 
 fn main() -> ExitCode {
-    let arguments = Options::parse();
-    let done = match arguments.seed {
-        Some(seed) if arguments.shrink => shrunk(&arguments, seed),
-        Some(seed) => one(&arguments, seed),
+    let arguments = CliArgs::parse();
+    let result = match arguments.seed {
+        Some(seed) if arguments.shrink => run_shrink(&arguments, seed),
+        Some(seed) => run_one_seed(&arguments, seed),
         None if arguments.mutants.mutants => mutants::run(&arguments.mutants),
-        None if arguments.matrix => table(&arguments),
-        None => many(&arguments),
+        None if arguments.matrix => run_matrix(&arguments),
+        None => run_many_seeds(&arguments),
     };
-    match done {
+    match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -97,101 +97,106 @@ fn main() -> ExitCode {
     }
 }
 
-fn patience(arguments: &Options) -> Duration {
-    Duration::from_secs(arguments.patience)
+fn seed_timeout(arguments: &CliArgs) -> Duration {
+    Duration::from_secs(arguments.timeout)
 }
 
-fn child(arguments: &Options) -> anyhow::Result<Child> {
+fn seed_process(arguments: &CliArgs) -> anyhow::Result<SeedProcess> {
     let program = std::env::current_exe().context("this program does not know its own file")?;
-    Ok(Child { program, patience: patience(arguments) })
+    Ok(SeedProcess { program, timeout: seed_timeout(arguments) })
 }
 
-fn many(arguments: &Options) -> anyhow::Result<bool> {
+fn run_many_seeds(arguments: &CliArgs) -> anyhow::Result<bool> {
     let minutes = arguments.minutes.map(|minutes| Duration::from_secs_f64(minutes.max(0.0) * 60.0));
-    let until = minutes.map(|minutes| Instant::now() + minutes);
-    let farm = Farm {
-        first: arguments.from.unwrap_or_else(runner::seed_of_the_day),
-        seeds: arguments.seeds.or(until.is_none().then_some(20)),
-        until,
+    let deadline = minutes.map(|minutes| Instant::now() + minutes);
+    let runner = SeedRunner {
+        first_seed: arguments.from.unwrap_or_else(runner::seed_from_clock),
+        seeds: arguments.seeds.or(deadline.is_none().then_some(20)),
+        deadline,
         jobs: arguments.jobs,
         overrides: arguments.overrides.clone(),
-        failures: arguments.failures.clone(),
-        child: child(arguments)?,
+        failures_dir: arguments.failures.clone(),
+        child: seed_process(arguments)?,
     };
-    output::line(format_args!("seeds from {}", farm.first));
-    let harvest = farm.run();
-    output::line(harvest.words().trim_end());
+    output::line(format_args!("seeds from {}", runner.first_seed));
+    let results = runner.run();
+    output::line(results.format_report().trim_end());
     if !arguments.no_shrink
-        && let Some(smallest) = shrink::shrink_first(&farm, &harvest, shrink::AFTER_MANY)
+        && let Some(smallest) = shrink::shrink_first(&runner, &results, shrink::SHRINK_TIME_LIMIT)
     {
-        tell_smallest(&smallest);
+        print_smallest(&smallest);
     }
-    let folder = &arguments.pages;
-    let index = farm.write_pages(&harvest, folder);
-    let index = index.with_context(|| format!("write pages to {}", folder.display()))?;
+    let dir = &arguments.pages;
+    let index = runner.write_report(&results, dir);
+    let index = index.with_context(|| format!("write pages to {}", dir.display()))?;
     output::line(format_args!("pages: {}", index.display()));
-    Ok(harvest.is_good())
+    Ok(results.passed())
 }
 
-fn table(arguments: &Options) -> anyhow::Result<bool> {
+fn run_matrix(arguments: &CliArgs) -> anyhow::Result<bool> {
     let seed = arguments.from.unwrap_or(1);
-    let (table, good) =
-        matrix::run(&matrix::cells(), seed, &child(arguments)?, arguments.jobs, &arguments.failures);
+    let (table, passed) = fault_matrix::run(
+        &fault_matrix::cases(),
+        seed,
+        &seed_process(arguments)?,
+        arguments.jobs,
+        &arguments.failures,
+    );
     output::line(table);
-    Ok(good)
+    Ok(passed)
 }
 
-fn shrunk(arguments: &Options, seed: u64) -> anyhow::Result<bool> {
-    let smallest = shrink::shrink(&child(arguments)?, seed, &arguments.overrides, &arguments.failures);
+fn run_shrink(arguments: &CliArgs, seed: u64) -> anyhow::Result<bool> {
+    let smallest = shrink::shrink(&seed_process(arguments)?, seed, &arguments.overrides, &arguments.failures);
     let Some(summary) = smallest else {
         output::line(format_args!("seed {seed} does not fail"));
         return Ok(true);
     };
-    tell_smallest(&summary);
+    print_smallest(&summary);
     Ok(false)
 }
 
-fn tell_smallest(summary: &Summary) {
-    output::line(format_args!("the smallest: {}", summary.again));
-    for (by, what) in &summary.violations {
-        output::line(format_args!("  {by}: {what}"));
+fn print_smallest(summary: &SeedSummary) {
+    output::line(format_args!("the smallest: {}", summary.repro_command));
+    for (checker, message) in &summary.violations {
+        output::line(format_args!("  {checker}: {message}"));
     }
 }
 
-fn one(arguments: &Options, seed: u64) -> anyhow::Result<bool> {
+fn run_one_seed(arguments: &CliArgs, seed: u64) -> anyhow::Result<bool> {
     if arguments.log {
         let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false);
-        log.with_timer(stage::Simulated).with_max_level(tracing::Level::DEBUG).init();
+        log.with_timer(run_status::SimulatedTimer).with_max_level(tracing::Level::DEBUG).init();
     }
     if let Some(bug) = &arguments.mutants.mutant {
-        mutants::plant(bug)?;
+        mutants::enable(bug)?;
     }
     entropy::seed(seed);
-    stage::catch_panics();
-    watchdog(patience(arguments), seed, &arguments.overrides, arguments.summary);
+    run_status::catch_panics();
+    spawn_watchdog(seed_timeout(arguments), seed, &arguments.overrides, arguments.summary);
     let options =
-        run::Options { seed, overrides: arguments.overrides.clone(), trace: arguments.trace.clone() };
-    let outcome = match options.overrides.wire {
+        run::RunOptions { seed, overrides: arguments.overrides.clone(), trace: arguments.trace.clone() };
+    let outcome = match options.overrides.tcp {
         true => flotilla_sim::tcp::run(seed, &options.overrides)?,
         false => run::run(&options)?,
     };
-    let good = outcome.violations.is_empty();
-    if let Some(path) = &arguments.record {
-        write(path, &outcome.lines)?;
+    let passed = outcome.violations.is_empty();
+    if let Some(path) = &arguments.history {
+        write_history(path, &outcome.lines)?;
     }
     if let Some(path) = &arguments.report {
         let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
         flotilla_checker::report::write(&outcome.lines, BufWriter::new(file))?;
     }
-    if !good && arguments.summary {
+    if !passed && arguments.summary {
         std::fs::create_dir_all(&arguments.failures)?;
-        write(&arguments.failures.join(format!("seed-{seed}.jsonl")), &outcome.lines)?;
+        write_history(&arguments.failures.join(format!("seed-{seed}.jsonl")), &outcome.lines)?;
     }
-    tell(arguments, seed, &outcome)?;
-    Ok(good)
+    print_outcome(arguments, seed, &outcome)?;
+    Ok(passed)
 }
 
-fn write(path: &Path, lines: &[Line]) -> anyhow::Result<()> {
+fn write_history(path: &Path, lines: &[HistoryLine]) -> anyhow::Result<()> {
     let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
     let mut file = BufWriter::new(file);
     for line in lines {
@@ -201,17 +206,17 @@ fn write(path: &Path, lines: &[Line]) -> anyhow::Result<()> {
     Ok(file.flush()?)
 }
 
-fn tell(arguments: &Options, seed: u64, outcome: &Outcome) -> anyhow::Result<()> {
-    let summary = summary(arguments, seed, outcome);
+fn print_outcome(arguments: &CliArgs, seed: u64, outcome: &RunOutcome) -> anyhow::Result<()> {
+    let summary = summarize(arguments, seed, outcome);
     if arguments.summary {
-        output::line(format_args!("{}{}", runner::MARK, serde_json::to_string(&summary)?));
+        output::line(format_args!("{}{}", runner::SUMMARY_PREFIX, serde_json::to_string(&summary)?));
         return Ok(());
     }
     for (name, count) in &summary.counts {
         output::line(format_args!("  {name} {count}"));
     }
     for violation in &outcome.violations {
-        output::line(format_args!("VIOLATION {}: {}", violation.by, violation.what));
+        output::line(format_args!("VIOLATION {}: {}", violation.check, violation.message));
     }
     let (acked, simulated) = (outcome.acked, outcome.simulated.as_secs_f64());
     output::line(format_args!(
@@ -221,34 +226,37 @@ fn tell(arguments: &Options, seed: u64, outcome: &Outcome) -> anyhow::Result<()>
     Ok(())
 }
 
-fn summary(arguments: &Options, seed: u64, outcome: &Outcome) -> Summary {
-    let wrong = outcome.violations.iter();
-    let plant = arguments.mutants.mutant.as_ref().map(|bug| format!(" --mutant {bug}"));
-    Summary {
+fn summarize(arguments: &CliArgs, seed: u64, outcome: &RunOutcome) -> SeedSummary {
+    let violations = outcome.violations.iter();
+    let mutant_flag = arguments.mutants.mutant.as_ref().map(|bug| format!(" --mutant {bug}"));
+    SeedSummary {
         seed,
-        violations: wrong.map(|violation| (violation.by.clone(), violation.what.clone())).collect(),
+        violations: violations
+            .map(|violation| (violation.check.clone(), violation.message.clone()))
+            .collect(),
         hash: format!("{:016x}/{}", outcome.hash.0, outcome.hash.1),
         simulated_ms: u64::try_from(outcome.simulated.as_millis()).unwrap_or(u64::MAX),
         counts: outcome.counts.clone(),
-        again: format!(
+        repro_command: format!(
             "flotilla-sim --seed {seed}{}{}",
-            arguments.overrides.words(),
-            plant.unwrap_or_default()
+            arguments.overrides.to_flags(),
+            mutant_flag.unwrap_or_default()
         ),
     }
 }
 
 /// Ends a run that does not end by itself: a deadlock or a livelock, with what it waits for.
-fn watchdog(patience: Duration, seed: u64, overrides: &Overrides, for_programs: bool) {
-    let again = format!("flotilla-sim --seed {seed}{}", overrides.words());
+fn spawn_watchdog(timeout: Duration, seed: u64, overrides: &Overrides, machine_readable: bool) {
+    let repro_command = format!("flotilla-sim --seed {seed}{}", overrides.to_flags());
     std::thread::spawn(move || {
-        std::thread::sleep(patience);
-        let what = format!("did not end within {} s of real time: {}", patience.as_secs(), stage::dump());
-        let violations = vec![("stuck".to_owned(), what.clone())];
-        let summary = Summary { seed, violations, again, ..Summary::default() };
+        std::thread::sleep(timeout);
+        let message =
+            format!("did not end within {} s of real time: {}", timeout.as_secs(), run_status::describe());
+        let violations = vec![("stuck".to_owned(), message.clone())];
+        let summary = SeedSummary { seed, violations, repro_command, ..SeedSummary::default() };
         match serde_json::to_string(&summary) {
-            Ok(line) if for_programs => output::line(format_args!("{}{line}", runner::MARK)),
-            _ => output::line(format_args!("VIOLATION stuck: {what}")),
+            Ok(line) if machine_readable => output::line(format_args!("{}{line}", runner::SUMMARY_PREFIX)),
+            _ => output::line(format_args!("VIOLATION stuck: {message}")),
         }
         std::process::exit(1);
     });

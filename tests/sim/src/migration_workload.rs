@@ -5,17 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::history::Text;
-use flotilla_checker::invariants::cut::Dump;
-use flotilla_cloud_migration::options::{FreezeUntil, Options, Target};
-use flotilla_cloud_migration::{Record, State};
+use flotilla_checker::history::ByteString;
+use flotilla_checker::invariants::dump_consistency::DumpContents;
+use flotilla_cloud_migration::options::{FreezeUntil, JobOptions, JobTarget};
+use flotilla_cloud_migration::{Job, JobState};
 use flotilla_dump::{DumpReader, MANIFEST_NAME, Manifest, ManifestFile, RowKind};
 use flotilla_env::Environment;
 use flotilla_env::net::{ConnectionClass, GrpcService};
-use flotilla_proto::identity::stamp;
+use flotilla_proto::identity::with_identity;
 use flotilla_proto::migration_v1::migration_service_client::MigrationServiceClient;
 use flotilla_proto::migration_v1::{
-    CancelRequest, ChangeResponse, Elsewhere, GetRequest, GetResponse, RetryRequest, StartRequest, Verdict,
+    CancelRequest, ChangeCode, ChangeResponse, GetRequest, GetResponse, LeaderHint, RetryRequest,
+    StartRequest,
 };
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -26,43 +27,43 @@ use crate::world::{CLUSTER, World};
 use flotilla_env::Rng;
 
 /// How long one attempt of a call may take.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Between two attempts, and two looks.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How often somebody is asked for a record that some nodes do not have.
-const LOOKS_MAX: usize = 50;
+const POLLS_MAX: usize = 50;
 /// The number of the courier's client.
-const COURIER: u64 = 950;
+const CLIENT_NUMBER: u64 = 950;
 
 type Grpc = MigrationServiceClient<GrpcService>;
 
 /// A migration that was asked for.
 #[derive(Clone, Debug)]
-pub struct Carried {
+pub struct StartedMigration {
     /// Its id.
     pub id: u64,
     /// Below which prefix of the bucket it was to go.
     pub prefix: String,
     /// When it was asked for.
-    pub asked_ns: u64,
+    pub requested_ns: u64,
     /// When it was known to be done; none: it was not.
     pub done_ns: Option<u64>,
 }
 
 /// One courier.
-pub struct Courier {
+pub struct MigrationWorkload {
     world: Arc<World>,
     env: Environment,
     rng: Rng,
-    journeys: u64,
+    migrations_started: u64,
 }
 
-impl Courier {
+impl MigrationWorkload {
     /// A courier of this run.
     pub fn new(world: Arc<World>) -> Self {
-        let env = world.client_world(COURIER);
+        let env = world.client_env(CLIENT_NUMBER);
         let rng = world.rng.fork("courier", 0);
-        Self { world, env, rng, journeys: 0 }
+        Self { world, env, rng, migrations_started: 0 }
     }
 
     /// One journey after the other, until told to stop.
@@ -73,202 +74,212 @@ impl Courier {
             if stop.is_cancelled() {
                 break;
             }
-            self.journey(&stop).await;
+            self.run_migration(&stop).await;
         }
         self
     }
 
     /// Where the next journey goes, and how it is asked for.
-    fn next_start(&mut self, options: fn(&Rng) -> Options) -> (String, StartRequest) {
-        self.journeys += 1;
-        let prefix = format!("j{}", self.journeys);
-        let target = Target { url: url(&prefix), credentials_file: String::new() };
+    fn next_start_request(&mut self, options: fn(&Rng) -> JobOptions) -> (String, StartRequest) {
+        self.migrations_started += 1;
+        let prefix = format!("j{}", self.migrations_started);
+        let target = JobTarget { url: url(&prefix), credentials_file: String::new() };
         let request_id = self.rng.next_u64();
         let (target, options) = (Some(target), Some(options(&self.rng)));
         (prefix, StartRequest { request_id, target, options, skip_preflight: true })
     }
 
     async fn start(&self, start: StartRequest, stop: &CancellationToken) -> Option<ChangeResponse> {
-        let asked = self.change(stop, |mut grpc| {
+        let call = self.call_leader(stop, |mut grpc| {
             let start = start.clone();
-            async move { grpc.start(stamp(start, Some(CLUSTER))).await }
+            async move { grpc.start(with_identity(start, Some(CLUSTER))).await }
         });
-        asked.await
+        call.await
     }
 
-    async fn journey(&mut self, stop: &CancellationToken) {
-        let (prefix, start) = self.next_start(options);
-        let asked_ns = self.world.stopwatch.now_ns();
-        let asked = self.start(start, stop).await;
-        let Some(mut id) = self.begun(asked, &prefix, asked_ns) else { return };
+    async fn run_migration(&mut self, stop: &CancellationToken) {
+        let (prefix, start) = self.next_start_request(random_options);
+        let requested_ns = self.world.stopwatch.now_ns();
+        let response = self.start(start, stop).await;
+        let Some(mut id) = self.record_start(response, &prefix, requested_ns) else { return };
         loop {
-            let over = self.accompany(id, stop).await;
-            let again = over == Some(false) && !stop.is_cancelled() && self.rng.permille(600);
-            if !again {
+            let succeeded = self.wait_or_cancel(id, stop).await;
+            let should_retry = succeeded == Some(false) && !stop.is_cancelled() && self.rng.permille(600);
+            if !should_retry {
                 return;
             }
             let request = RetryRequest { request_id: self.rng.next_u64(), id };
-            let asked_ns = self.world.stopwatch.now_ns();
-            let asked =
-                self.change(stop, |mut grpc| async move { grpc.retry(stamp(request, Some(CLUSTER))).await });
-            match self.begun(asked.await, &prefix, asked_ns) {
+            let requested_ns = self.world.stopwatch.now_ns();
+            let call = self.call_leader(stop, |mut grpc| async move {
+                grpc.retry(with_identity(request, Some(CLUSTER))).await
+            });
+            match self.record_start(call.await, &prefix, requested_ns) {
                 Some(next) => id = next,
                 None => return,
             }
         }
     }
 
-    fn begun(&self, asked: Option<ChangeResponse>, prefix: &str, asked_ns: u64) -> Option<u64> {
-        let answer = asked?;
-        let detail = format!("{:?} {} {}", answer.verdict(), answer.id, answer.message);
-        self.world.event("migration_asked", None, &detail);
-        if answer.verdict() != Verdict::Accepted {
+    fn record_start(&self, response: Option<ChangeResponse>, prefix: &str, requested_ns: u64) -> Option<u64> {
+        let reply = response?;
+        let detail = format!("{:?} {} {}", reply.code(), reply.id, reply.message);
+        self.world.record_event("migration_asked", None, &detail);
+        if reply.code() != ChangeCode::Accepted {
             return None;
         }
-        let carried = Carried { id: answer.id, prefix: prefix.to_owned(), asked_ns, done_ns: None };
-        self.world.carried.lock().push(carried);
-        Some(answer.id)
+        let migration =
+            StartedMigration { id: reply.id, prefix: prefix.to_owned(), requested_ns, done_ns: None };
+        self.world.migrations.lock().push(migration);
+        Some(reply.id)
     }
 
     /// Waits until it is over, or calls it off on the way. Says whether it was done; none: told to stop before.
-    async fn accompany(&self, id: u64, stop: &CancellationToken) -> Option<bool> {
-        let patience = match self.rng.permille(350) {
-            true => self.rng.millis(0, self.rng.of(&[100, 1_000, 5_000])),
+    async fn wait_or_cancel(&self, id: u64, stop: &CancellationToken) -> Option<bool> {
+        let cancel_after = match self.rng.permille(350) {
+            true => self.rng.millis(0, self.rng.one_of(&[100, 1_000, 5_000])),
             false => Duration::from_secs(3600),
         };
-        let began = Instant::now();
+        let started = Instant::now();
         while !stop.is_cancelled() {
-            if began.elapsed() > patience {
+            if started.elapsed() > cancel_after {
                 self.cancel(id, stop).await;
             }
-            if let Some(record) = self.look(id).await
-                && record.state().is_terminal()
+            if let Some(job) = self.get_job(id).await
+                && job.state().is_terminal()
             {
-                let done = self.over(&record);
-                self.cancel_late(id, stop).await;
-                return Some(done);
+                let is_done = self.record_end(&job);
+                self.maybe_cancel_finished(id, stop).await;
+                return Some(is_done);
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
         None
     }
 
     /// Some call off what is over: it stays what it is.
-    async fn cancel_late(&self, id: u64, stop: &CancellationToken) {
-        let late = self.world.rng.fork("late cancellation", id);
-        if late.permille(300) {
-            sleep(late.millis(200, 1_000)).await;
+    async fn maybe_cancel_finished(&self, id: u64, stop: &CancellationToken) {
+        let rng = self.world.rng.fork("late cancellation", id);
+        if rng.permille(300) {
+            sleep(rng.millis(200, 1_000)).await;
             self.world.count("late_cancellations", 1);
             self.cancel(id, stop).await;
         }
     }
 
-    fn over(&self, record: &Record) -> bool {
-        let code = record.error.as_ref().map_or("", |error| &error.code);
-        let message = record.error.as_ref().map_or("", |error| &error.message);
-        let detail = format!("{} {} {code} {message}", record.id, record.state());
-        self.world.event("migration_over", None, &detail);
-        let done = record.state() == State::Done;
-        if done {
-            self.done(record.id);
+    fn record_end(&self, job: &Job) -> bool {
+        let code = job.error.as_ref().map_or("", |error| &error.code);
+        let message = job.error.as_ref().map_or("", |error| &error.message);
+        let detail = format!("{} {} {code} {message}", job.id, job.state());
+        self.world.record_event("migration_over", None, &detail);
+        let is_done = job.state() == JobState::Done;
+        if is_done {
+            self.mark_done(job.id);
         }
-        done
+        is_done
     }
 
-    fn done(&self, id: u64) {
+    fn mark_done(&self, id: u64) {
         let now = self.world.stopwatch.now_ns();
-        let mut carried = self.world.carried.lock();
-        if let Some(carried) = carried.iter_mut().find(|carried| carried.id == id) {
-            carried.done_ns.get_or_insert(now);
+        let mut migrations = self.world.migrations.lock();
+        if let Some(migration) = migrations.iter_mut().find(|migration| migration.id == id) {
+            migration.done_ns.get_or_insert(now);
         }
     }
 
     async fn cancel(&self, id: u64, stop: &CancellationToken) {
-        let asked = self.change(stop, |mut grpc| async move {
-            grpc.cancel(stamp(CancelRequest { id }, Some(CLUSTER))).await
+        let call = self.call_leader(stop, |mut grpc| async move {
+            grpc.cancel(with_identity(CancelRequest { id }, Some(CLUSTER))).await
         });
-        asked.await;
+        call.await;
     }
 
     /// The record, from any controller that answers.
-    async fn look(&self, id: u64) -> Option<Record> {
+    async fn get_job(&self, id: u64) -> Option<Job> {
         let node = self.rng.range(1, self.world.plan.controllers);
         let request = GetRequest { id, stale: true };
         let address = address(node);
-        let asked =
-            self.at(&address, |mut grpc| async move { grpc.get(stamp(request, Some(CLUSTER))).await });
-        let GetResponse { record, .. } = asked.await.ok()?;
-        record
+        let call = self.call_node(&address, |mut grpc| async move {
+            grpc.get(with_identity(request, Some(CLUSTER))).await
+        });
+        let GetResponse { job, .. } = call.await.ok()?;
+        job
     }
 
     /// Asks one controller after the other until one has answered for good; none: told to stop.
-    async fn change<F, Fut>(&self, stop: &CancellationToken, call: F) -> Option<ChangeResponse>
+    async fn call_leader<F, Fut>(&self, stop: &CancellationToken, call: F) -> Option<ChangeResponse>
     where
         F: Fn(Grpc) -> Fut,
         Fut: Future<Output = Result<Response<ChangeResponse>, Status>>,
     {
-        let mut at = address(self.rng.range(1, self.world.plan.controllers));
+        let mut endpoint = address(self.rng.range(1, self.world.plan.controllers));
         loop {
-            match self.at(&at, &call).await {
-                Ok(ChangeResponse { elsewhere: Some(Elsewhere { address, .. }), .. })
+            match self.call_node(&endpoint, &call).await {
+                Ok(ChangeResponse { leader: Some(LeaderHint { address, .. }), .. })
                     if !address.is_empty() =>
                 {
-                    at = address;
+                    endpoint = address;
                 }
-                Ok(answer) if answer.elsewhere.is_none() => return Some(answer),
-                _ => at = address(self.rng.range(1, self.world.plan.controllers)),
+                Ok(reply) if reply.leader.is_none() => return Some(reply),
+                _ => endpoint = address(self.rng.range(1, self.world.plan.controllers)),
             }
             if stop.is_cancelled() {
                 return None;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn at<T, F, Fut>(&self, address: &str, call: F) -> Result<T, Status>
+    async fn call_node<T, F, Fut>(&self, address: &str, call: F) -> Result<T, Status>
     where
         F: FnOnce(Grpc) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let service = self.env.network.connect(address, ConnectionClass::Client);
         let service = service.map_err(|error| Status::unavailable(error.to_string()))?;
-        match timeout(ATTEMPT, call(Grpc::new(service))).await {
-            Ok(answer) => answer.map(Response::into_inner),
+        match timeout(RPC_TIMEOUT, call(Grpc::new(service))).await {
+            Ok(reply) => reply.map(Response::into_inner),
             Err(_) => Err(Status::deadline_exceeded("no answer in time")),
         }
     }
 
     /// One last journey through a healed world, which must arrive; and those before it must be over. `at_start` is called in between.
-    pub async fn last(mut self, within: Duration, at_start: impl FnOnce()) -> Result<(), String> {
-        let until = Instant::now() + within;
+    pub async fn run_final_migration(
+        mut self,
+        time_limit: Duration,
+        at_start: impl FnOnce(),
+    ) -> Result<(), String> {
+        let deadline = Instant::now() + time_limit;
         let never = CancellationToken::new();
-        let before = self.world.carried.lock().clone();
-        for id in before.iter().filter(|carried| carried.done_ns.is_none()).map(|carried| carried.id) {
+        let before = self.world.migrations.lock().clone();
+        for id in before.iter().filter(|migration| migration.done_ns.is_none()).map(|migration| migration.id)
+        {
             // At its rate one may need hours. It is called off, as whoever set the rate would, and then it must end.
-            if self.wait(id, Instant::now() + within / 4).await.is_err() && self.is_slowed(id).await {
+            if self.wait_until_terminal(id, Instant::now() + time_limit / 4).await.is_err()
+                && self.is_rate_limited(id).await
+            {
                 self.cancel(id, &never).await;
                 self.world.count("slow_migrations", 1);
             }
-            self.wait(id, until).await?;
+            self.wait_until_terminal(id, deadline).await?;
         }
         at_start();
         let mut blocked = 0;
         while blocked < 2 {
-            let (prefix, start) = self.next_start(unhurried);
-            let asked_ns = self.world.stopwatch.now_ns();
-            let asked = timeout(within, self.start(start, &never)).await;
-            let asked = asked.map_err(|_| "no answer to a migration's start".to_owned())?;
+            let (prefix, start) = self.next_start_request(unlimited_options);
+            let requested_ns = self.world.stopwatch.now_ns();
+            let response = timeout(time_limit, self.start(start, &never)).await;
+            let response = response.map_err(|_| "no answer to a migration's start".to_owned())?;
             // One that nobody knew of may be in the way: its start had been given up.
-            let blocking = asked.as_ref().map_or(0, |answer| answer.id);
-            match self.begun(asked, &prefix, asked_ns) {
+            let blocking = response.as_ref().map_or(0, |reply| reply.id);
+            match self.record_start(response, &prefix, requested_ns) {
                 Some(id) => {
-                    let record = self.wait(id, until).await?;
-                    match (record.state(), &record.error) {
-                        (State::Done, _) => return Ok(()),
+                    let job = self.wait_until_terminal(id, deadline).await?;
+                    match (job.state(), &job.error) {
+                        (JobState::Done, _) => return Ok(()),
                         // One is told to come again: so one does, as long as there is time.
-                        (State::Error, Some(error)) if error.retryable && Instant::now() < until => {
+                        (JobState::Error, Some(error)) if error.retryable && Instant::now() < deadline => {
                             self.world.count("last_retried", 1);
-                            sleep(PAUSE).await;
+                            sleep(RETRY_INTERVAL).await;
                         }
                         (state, error) => {
                             return Err(format!("the last migration ended in {state}: {error:?}"));
@@ -277,41 +288,41 @@ impl Courier {
                 }
                 None => {
                     blocked += 1;
-                    self.wait(blocking, until).await?;
+                    self.wait_until_terminal(blocking, deadline).await?;
                 }
             }
         }
         Err("the last migration is not begun: others are in its way".to_owned())
     }
 
-    async fn is_slowed(&self, id: u64) -> bool {
-        for _ in 0..LOOKS_MAX {
+    async fn is_rate_limited(&self, id: u64) -> bool {
+        for _ in 0..POLLS_MAX {
             // Not every node has the record.
-            if let Some(record) = self.look(id).await {
-                let options = record.options.unwrap_or_default();
+            if let Some(job) = self.get_job(id).await {
+                let options = job.options.unwrap_or_default();
                 return options.dump_bytes_per_second > 0 || options.upload_bytes_per_second > 0;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
         false
     }
 
-    async fn wait(&self, id: u64, until: Instant) -> Result<Record, String> {
+    async fn wait_until_terminal(&self, id: u64, deadline: Instant) -> Result<Job, String> {
         loop {
-            let record = self.look(id).await;
-            if let Some(record) = &record
-                && record.state().is_terminal()
+            let job = self.get_job(id).await;
+            if let Some(job) = &job
+                && job.state().is_terminal()
             {
-                self.over(record);
-                return Ok(record.clone());
+                self.record_end(job);
+                return Ok(job.clone());
             }
-            if Instant::now() > until {
-                let state = record.map_or("unknown".to_owned(), |record| {
-                    format!("{} ({}), owes {:?}", record.state(), record.detail, record.compensations)
+            if Instant::now() > deadline {
+                let state = job.map_or("unknown".to_owned(), |job| {
+                    format!("{} ({}), owes {:?}", job.state(), job.detail, job.compensations)
                 });
                 return Err(format!("migration {id} does not end: it is {state}"));
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 }
@@ -321,49 +332,53 @@ pub fn url(prefix: &str) -> String {
     format!("s3://sim/{prefix}")
 }
 
-fn options(rng: &Rng) -> Options {
-    let until = [FreezeUntil::Dumped, FreezeUntil::Pinned, FreezeUntil::Uploaded, FreezeUntil::Done];
-    Options {
-        freeze_until: rng.pick(&until).copied().unwrap_or(FreezeUntil::Dumped).into(),
-        drain_timeout_ms: rng.of(&[2_000, 10_000, 60_000]),
-        freeze_timeout_ms: rng.of(&[500, 3_000, 15_000]),
-        node_timeout_ms: rng.of(&[500, 2_000, 10_000]),
-        file_bytes: rng.of(&[1, 200, 4_000, 0]),
-        multipart_bytes: rng.of(&[1, 1, 0]),
-        dump_bytes_per_second: rng.of(&[0, 0, 2_000, 20_000]),
-        upload_bytes_per_second: rng.of(&[0, 0, 2_000, 20_000]),
+fn random_options(rng: &Rng) -> JobOptions {
+    let freeze_until = [FreezeUntil::Dumped, FreezeUntil::Pinned, FreezeUntil::Uploaded, FreezeUntil::Done];
+    JobOptions {
+        freeze_until: rng.pick(&freeze_until).copied().unwrap_or(FreezeUntil::Dumped).into(),
+        drain_timeout_ms: rng.one_of(&[2_000, 10_000, 60_000]),
+        freeze_timeout_ms: rng.one_of(&[500, 3_000, 15_000]),
+        node_timeout_ms: rng.one_of(&[500, 2_000, 10_000]),
+        file_bytes: rng.one_of(&[1, 200, 4_000, 0]),
+        multipart_bytes: rng.one_of(&[1, 1, 0]),
+        dump_bytes_per_second: rng.one_of(&[0, 0, 2_000, 20_000]),
+        upload_bytes_per_second: rng.one_of(&[0, 0, 2_000, 20_000]),
         parallel_parts: u32::try_from(rng.range(1, 4)).unwrap_or(1),
         uncompressed: rng.permille(300),
         keep_objects: rng.permille(200),
-        ..Options::default()
+        ..JobOptions::default()
     }
 }
 
 /// Options under which nothing but the cluster itself can make a migration fail, or slow.
-fn unhurried(rng: &Rng) -> Options {
-    Options {
+fn unlimited_options(rng: &Rng) -> JobOptions {
+    JobOptions {
         drain_timeout_ms: 0,
         freeze_timeout_ms: 0,
         dump_bytes_per_second: 0,
         upload_bytes_per_second: 0,
-        ..options(rng)
+        ..random_options(rng)
     }
 }
 
 /// Reads back what lies below a prefix; none: it is no dump.
-pub fn read_back(world: &World, carried: &Carried, end_ns: u64) -> Option<Result<Dump, String>> {
-    let key = |name: &str| format!("{}/{name}", carried.prefix);
+pub fn read_dump(
+    world: &World,
+    migration: &StartedMigration,
+    end_ns: u64,
+) -> Option<Result<DumpContents, String>> {
+    let key = |name: &str| format!("{}/{name}", migration.prefix);
     let manifest = world.store.object(&key(MANIFEST_NAME))?;
     let manifest = match Manifest::from_json(&manifest) {
-        Ok(manifest) if manifest.migration == carried.id => manifest,
+        Ok(manifest) if manifest.migration == migration.id => manifest,
         // Of an earlier or a later try, which is judged by itself.
         Ok(_) => return None,
         Err(error) => return Some(Err(error.to_string())),
     };
-    let mut dump = Dump {
-        migration: carried.id,
-        asked_ns: carried.asked_ns,
-        done_ns: carried.done_ns.unwrap_or(end_ns),
+    let mut dump = DumpContents {
+        migration: migration.id,
+        requested_ns: migration.requested_ns,
+        done_ns: migration.done_ns.unwrap_or(end_ns),
         shards: manifest.shards,
         counters: BTreeMap::new(),
         rows: BTreeMap::new(),
@@ -372,19 +387,19 @@ pub fn read_back(world: &World, carried: &Carried, end_ns: u64) -> Option<Result
         let Some(bytes) = world.store.object(&key(&file.key)) else {
             return Some(Err(format!("{} is in the manifest and not in the store", file.key)));
         };
-        if let Err(why) = add(&mut dump, file, &bytes) {
-            return Some(Err(format!("{}: {why}", file.key)));
+        if let Err(reason) = add_file(&mut dump, file, &bytes) {
+            return Some(Err(format!("{}: {reason}", file.key)));
         }
     }
     Some(Ok(dump))
 }
 
-fn add(dump: &mut Dump, file: &ManifestFile, bytes: &[u8]) -> Result<(), String> {
+fn add_file(dump: &mut DumpContents, file: &ManifestFile, bytes: &[u8]) -> Result<(), String> {
     let mut reader = DumpReader::new(bytes, file.key.clone()).map_err(|error| error.to_string())?;
     let header = reader.header().clone();
     while let Some(block) = reader.next_block().map_err(|error| error.to_string())? {
         for row in block.rows.into_iter().filter(|row| row.kind == RowKind::Data) {
-            dump.add_row(Text(row.key), row.version, Text(row.value))?;
+            dump.add_row(ByteString(row.key), row.version, ByteString(row.value))?;
         }
     }
     let summary = reader.summary().ok_or("it has no end")?;

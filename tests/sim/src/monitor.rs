@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::history::Line;
+use flotilla_checker::history::HistoryLine;
 use flotilla_env::failpoints::probe;
-use flotilla_workload::Sink as _;
+use flotilla_workload::HistorySink as _;
 use futures::FutureExt as _;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -17,14 +17,14 @@ use crate::observe;
 use crate::world::World;
 
 /// Between two regular looks.
-const INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Every so many regular looks, digests are taken and the record keeps the look.
-const KEPT: u64 = 5;
+const RECORD_EVERY_POLLS: u64 = 5;
 /// From each of these on, somebody else may lead a group or serve a shard, a replica has other rows, or nobody may write.
-const STEPS: [&str; 8] = [
+const TRIGGER_PROBES: [&str; 8] = [
     probe::ELECTION_WON,
     probe::SNAPSHOT_INSTALLED,
-    probe::MOVE_ADOPTED,
+    probe::CONFIG_APPLIED,
     probe::MOVE_SEALED,
     probe::MOVE_INSTALLED,
     probe::MOVE_DELETED,
@@ -33,56 +33,56 @@ const STEPS: [&str; 8] = [
 ];
 
 /// Whoever looks.
-pub struct Watch {
+pub struct Monitor {
     world: Arc<World>,
-    looks: u64,
+    polls: u64,
     /// A step was taken.
-    step: Arc<Notify>,
+    probe_hit: Arc<Notify>,
 }
 
-impl Watch {
+impl Monitor {
     /// Has not looked yet.
     pub fn new(world: Arc<World>) -> Self {
-        let step = Arc::new(Notify::new());
-        let taken = step.clone();
-        world.faults.on_probe(move |mark| {
-            if STEPS.contains(&mark) {
-                taken.notify_one();
+        let probe_hit = Arc::new(Notify::new());
+        let notify = probe_hit.clone();
+        world.failpoints.on_probe(move |probe| {
+            if TRIGGER_PROBES.contains(&probe) {
+                notify.notify_one();
             }
         });
-        Self { world, looks: 0, step }
+        Self { world, polls: 0, probe_hit }
     }
 
     /// Looks for ever.
     pub async fn run(mut self) {
         loop {
-            let next = Instant::now() + INTERVAL;
-            while timeout_at(next, self.step.notified()).await.is_ok() {
-                self.look_after_step();
+            let next = Instant::now() + POLL_INTERVAL;
+            while timeout_at(next, self.probe_hit.notified()).await.is_ok() {
+                self.poll_after_probe();
             }
             // The regular look sees what came of the steps until now.
-            let _ = self.step.notified().now_or_never();
-            self.look();
+            let _ = self.probe_hit.notified().now_or_never();
+            self.poll();
         }
     }
 
-    fn look_after_step(&self) {
-        observe::look(&self.world, false).iter().for_each(|view| self.world.judge_view(view));
+    fn poll_after_probe(&self) {
+        observe::poll_nodes(&self.world, false).iter().for_each(|view| self.world.check_view(view));
         self.world.count("looks_after_steps", 1);
     }
 
-    fn look(&mut self) {
-        self.looks += 1;
-        let kept = self.looks.is_multiple_of(KEPT);
-        for (id, machine) in self.world.machines() {
-            let counts = machine.drive.counts();
-            self.world.trace.note(&("disk", id, counts.syncs, counts.errors, counts.hash));
+    fn poll(&mut self) {
+        self.polls += 1;
+        let should_record = self.polls.is_multiple_of(RECORD_EVERY_POLLS);
+        for (id, host) in self.world.hosts() {
+            let stats = host.disk.stats();
+            self.world.trace.record(&("disk", id, stats.syncs, stats.errors, stats.hash));
         }
-        for view in observe::look(&self.world, kept) {
-            self.world.trace.note(&view);
-            self.world.judge_view(&view);
-            if kept {
-                self.world.record.put(Line::View(view));
+        for view in observe::poll_nodes(&self.world, should_record) {
+            self.world.trace.record(&view);
+            self.world.check_view(&view);
+            if should_record {
+                self.world.history.put(HistoryLine::View(view));
             }
         }
     }

@@ -7,103 +7,104 @@ use flotilla_checker::history::Fault;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::clock::signed;
-use crate::net::{CLIENTS, MachineId};
+use crate::clock::random_signed;
+use crate::net::{FIRST_CLIENT_HOST, HostId};
 use crate::observe;
-use crate::partition::{self, Cut};
-use crate::plan::Class;
+use crate::partition::{self, Partition};
+use crate::plan::FaultClass;
 use crate::stale_replay;
 use crate::world::World;
 use flotilla_env::Rng;
 
 /// How the count of faults that nobody met begins; the fault's kind follows.
-pub const UNMET: &str = "unmet_";
+pub const NO_EFFECT_PREFIX: &str = "unmet_";
 
-/// Makes faults until `until`; returns when the last one is healed.
-pub async fn rage(world: Arc<World>, until: Instant) {
+/// Makes faults until `deadline`; returns when the last one is healed.
+pub async fn run(world: Arc<World>, deadline: Instant) {
     let rng = Arc::new(world.rng.fork("nemesis", 0));
-    let mut acts: Vec<Class> = world.plan.classes.iter().copied().filter(|class| acts(*class)).collect();
+    let mut classes: Vec<FaultClass> =
+        world.plan.classes.iter().copied().filter(|class| is_discrete(*class)).collect();
     // There is no rot on RocksDB.
-    acts.retain(|class| *class != Class::Rot || !world.plan.rocks);
+    classes.retain(|class| *class != FaultClass::Corruption || !world.plan.rocksdb);
     let mut running = JoinSet::new();
-    if world.plan.classes.contains(&Class::Network) {
-        world.net.set_weather(world.plan.weather.clone());
+    if world.plan.classes.contains(&FaultClass::Network) {
+        world.net.set_link_faults(world.plan.link_faults.clone());
         // Drawn apart, so that a seed stays what it was.
         let rng = Arc::new(world.rng.fork("bad links", 0));
         if rng.permille(500) {
-            running.spawn(One { world: world.clone(), rng, until }.spoil_links());
+            running.spawn(FaultInjector { world: world.clone(), rng, deadline }.degrade_links());
         }
         let rng = world.rng.fork("late writes", 0);
         if rng.permille(500) {
-            running.spawn(stale_replay::repeat_writes(world.clone(), rng, until));
+            running.spawn(stale_replay::replay_writes(world.clone(), rng, deadline));
         }
     }
-    world.store.set_weather(world.plan.store.clone());
-    let (low, high) = world.plan.fault_pause_ms;
-    while let Some(class) = rng.pick(&acts).copied() {
+    world.store.set_faults(world.plan.store_faults.clone());
+    let (low, high) = world.plan.fault_interval_ms;
+    while let Some(class) = rng.pick(&classes).copied() {
         let pause = rng.millis(low, high);
-        if Instant::now() + pause >= until {
+        if Instant::now() + pause >= deadline {
             break;
         }
         sleep(pause).await;
-        let fault = One { world: world.clone(), rng: rng.clone(), until };
-        running.spawn(async move { fault.make(class).await });
+        let fault = FaultInjector { world: world.clone(), rng: rng.clone(), deadline };
+        running.spawn(async move { fault.inject(class).await });
     }
-    tokio::time::sleep_until(until).await;
+    tokio::time::sleep_until(deadline).await;
     running.join_all().await;
 }
 
 /// Whether faults of a class are made one by one; the others are always there.
-fn acts(class: Class) -> bool {
-    !matches!(class, Class::Network | Class::Sites)
+fn is_discrete(class: FaultClass) -> bool {
+    !matches!(class, FaultClass::Network | FaultClass::Failpoints)
 }
 
-struct One {
+struct FaultInjector {
     world: Arc<World>,
     rng: Arc<Rng>,
-    until: Instant,
+    deadline: Instant,
 }
 
-impl One {
-    async fn make(self, class: Class) {
+impl FaultInjector {
+    async fn inject(self, class: FaultClass) {
         match class {
-            Class::Crash => self.crash().await,
-            Class::Pause => self.pause().await,
-            Class::Partition => self.partition().await,
-            Class::Clock => self.clock(),
-            Class::Disk => self.disk().await,
-            Class::Rot | Class::Wipe => self.damage(class).await,
-            Class::Store => self.store_out().await,
-            Class::Network | Class::Sites => {}
+            FaultClass::Crash => self.crash().await,
+            FaultClass::Pause => self.pause().await,
+            FaultClass::Partition => self.partition().await,
+            FaultClass::Clock => self.jump_clock(),
+            FaultClass::Disk => self.disk_fault().await,
+            FaultClass::Corruption | FaultClass::Wipe => self.corrupt_or_wipe(class).await,
+            FaultClass::Store => self.store_outage().await,
+            FaultClass::Network | FaultClass::Failpoints => {}
         }
     }
 
     /// A duration, cut at the end of the faults.
-    async fn wait(&self, low: u64, high: u64) {
+    async fn sleep_within_deadline(&self, low: u64, high: u64) {
         let wait = self.rng.millis(low, high);
-        let left = self.until.saturating_duration_since(Instant::now());
-        sleep(wait.min(left)).await;
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        sleep(wait.min(remaining)).await;
     }
 
-    fn note(&self, since_ns: u64, kind: &str, nodes: &[MachineId], detail: String, evidence: String) {
+    fn record_fault(&self, since_ns: u64, kind: &str, nodes: &[HostId], detail: String, evidence: String) {
         if evidence.is_empty() {
             // Nothing went that way just then; a fault that nobody met is none. The verdict sees to it that not all are like that.
-            return self.world.count(&format!("{UNMET}{kind}"), 1);
+            return self.world.count(&format!("{NO_EFFECT_PREFIX}{kind}"), 1);
         }
         let nodes = nodes.to_vec();
         let until_ns = Some(self.world.stopwatch.now_ns());
         let kind = kind.to_owned();
-        self.world.fault(Fault { at_ns: since_ns, until_ns, kind, nodes, detail, evidence });
+        self.world.record_fault(Fault { at_ns: since_ns, until_ns, kind, nodes, detail, evidence });
     }
 
     /// Some machines, by what they do: any one, a leader, a follower, a group's, all.
-    fn victims(&self) -> (Vec<MachineId>, &'static str) {
-        let views = observe::look(&self.world, false);
+    fn choose_victims(&self) -> (Vec<HostId>, &'static str) {
+        let views = observe::poll_nodes(&self.world, false);
         let gids: Vec<u64> = (0..=self.world.plan.groups.len() as u64).collect();
-        let gid = self.rng.of(&gids);
-        let leader = observe::leader(&views, gid).map(|(node, _)| node);
-        let hosts = observe::hosts(&views, gid);
-        let any = self.rng.of(&self.world.ids());
+        let gid = self.rng.one_of(&gids);
+        let leader = observe::find_leader(&views, gid).map(|(node, _)| node);
+        let hosts = observe::replica_hosts(&views, gid);
+        let any = self.rng.one_of(&self.world.host_ids());
         match self.rng.below(12) {
             0..=3 => (vec![leader.unwrap_or(any)], "a leader"),
             4..=5 => {
@@ -113,229 +114,239 @@ impl One {
             6..=8 => (vec![any], "any node"),
             9 if !hosts.is_empty() => (hosts, "a whole group"),
             10 => {
-                let mut ids = self.world.ids();
+                let mut ids = self.world.host_ids();
                 self.rng.shuffle(&mut ids);
                 ids.truncate(2);
                 (ids, "two nodes")
             }
-            11 => (self.world.ids(), "everything"),
+            11 => (self.world.host_ids(), "everything"),
             _ => (vec![any], "any node"),
         }
     }
 
     async fn crash(&self) {
         if self.rng.permille(150) {
-            return self.roll().await;
+            return self.rolling_restart().await;
         }
-        let (victims, whom) = self.victims();
+        let (victims, victim_description) = self.choose_victims();
         let since = self.world.stopwatch.now_ns();
         // A killed process leaves what it wrote with the operating system; a power cut does not.
-        let killed = self.rng.permille(400) || self.world.plan.rocks;
+        let killed = self.rng.permille(400) || self.world.plan.rocksdb;
         if self.rng.permille(300) {
             // In the middle of whatever is being written.
-            victims.iter().for_each(|id| self.world.machine(*id).drive.cut_after(self.rng.range(0, 40)));
+            victims.iter().for_each(|id| self.world.host(*id).disk.fence_after(self.rng.range(0, 40)));
             sleep(self.rng.millis(1, 100)).await;
         }
         let crashed: Vec<_> = victims.into_iter().filter(|id| self.world.crash(*id, killed)).collect();
         if crashed.is_empty() {
             return;
         }
-        self.wait(20, 5_000).await;
+        self.sleep_within_deadline(20, 5_000).await;
         let together = self.rng.permille(500);
         for id in &crashed {
             if !together {
-                self.wait(0, 1_000).await;
+                self.sleep_within_deadline(0, 1_000).await;
             }
             self.world.start(*id);
         }
         let kind = if killed { "kill" } else { "power_loss" };
-        self.note(since, kind, &crashed, whom.to_owned(), format!("{} lives ended", crashed.len()));
+        self.record_fault(
+            since,
+            kind,
+            &crashed,
+            victim_description.to_owned(),
+            format!("{} lives ended", crashed.len()),
+        );
     }
 
     /// One node after the other is stopped politely and started again.
-    async fn roll(&self) {
+    async fn rolling_restart(&self) {
         let since = self.world.stopwatch.now_ns();
         let mut stopped = Vec::new();
-        for id in self.world.ids() {
-            let machine = self.world.machine(id);
-            if Instant::now() < self.until && self.world.stop(id) {
+        for id in self.world.host_ids() {
+            let host = self.world.host(id);
+            if Instant::now() < self.deadline && self.world.stop(id) {
                 stopped.push(id);
                 // Another fault may end this life, and begin the next one before it is looked at again.
-                let life = machine.lives();
-                while machine.is_on() && machine.lives() == life {
+                let incarnation = host.incarnation();
+                while host.is_running() && host.incarnation() == incarnation {
                     sleep(Duration::from_millis(20)).await;
                 }
                 self.world.start(id);
-                self.wait(0, 500).await;
+                self.sleep_within_deadline(0, 500).await;
             }
         }
-        let evidence = happened(stopped.len() as u64, "stopped");
-        self.note(since, "rolling_restart", &stopped, "one after the other".to_owned(), evidence);
+        let evidence = evidence_of(stopped.len() as u64, "stopped");
+        self.record_fault(since, "rolling_restart", &stopped, "one after the other".to_owned(), evidence);
     }
 
     async fn pause(&self) {
-        let (victims, whom) = self.victims();
-        let held = || self.world.net.held(|from, to| victims.contains(&from) || victims.contains(&to));
+        let (victims, victim_description) = self.choose_victims();
+        let held = || self.world.net.held_count(|from, to| victims.contains(&from) || victims.contains(&to));
         let (before, since) = (held(), self.world.stopwatch.now_ns());
         for id in &victims {
             self.world.pause(*id, true);
         }
         let election = self.world.plan.settings.election_max_ms;
-        let times = self.rng.of(&[1, 4, 20]);
-        self.wait(election * times / 2, election * times / 2 + 50).await;
+        let times = self.rng.one_of(&[1, 4, 20]);
+        self.sleep_within_deadline(election * times / 2, election * times / 2 + 50).await;
         for id in &victims {
             self.world.pause(*id, false);
         }
-        let evidence = happened(held() - before, "messages had to wait");
-        self.note(since, "pause", &victims, whom.to_owned(), evidence);
+        let evidence = evidence_of(held() - before, "messages had to wait");
+        self.record_fault(since, "pause", &victims, victim_description.to_owned(), evidence);
     }
 
     async fn partition(&self) {
-        let views = observe::look(&self.world, false);
-        let clients = (0..self.world.plan.clients as u64).map(|client| CLIENTS + client).collect::<Vec<_>>();
-        let cut = partition::draw(&self.rng, &views, &self.world.plan, &clients);
-        let held = || self.world.net.held(|from, to| cut.links.contains(&(from, to)));
+        let views = observe::poll_nodes(&self.world, false);
+        let clients =
+            (0..self.world.plan.clients as u64).map(|client| FIRST_CLIENT_HOST + client).collect::<Vec<_>>();
+        let partition = partition::random(&self.rng, &views, &self.world.plan, &clients);
+        let held = || self.world.net.held_count(|from, to| partition.links.contains(&(from, to)));
         let (before, since) = (held(), self.world.stopwatch.now_ns());
-        for (from, to) in &cut.first {
+        for (from, to) in &partition.early_links {
             self.world.net.block(*from, *to);
         }
-        if !cut.first.is_empty() {
+        if !partition.early_links.is_empty() {
             sleep(self.rng.millis(2, 100)).await;
         }
-        for (from, to) in &cut.links {
+        for (from, to) in &partition.links {
             self.world.net.block(*from, *to);
         }
         // Some connections notice at once, as with a firewall that rejects.
         if self.rng.permille(200) {
-            cut.links.iter().for_each(|(from, to)| self.world.net.reset(*from, *to));
+            partition.links.iter().for_each(|(from, to)| self.world.net.reset(*from, *to));
         }
-        if self.world.plan.late_answers && !cut.first.is_empty() {
-            self.answer_late(&cut).await;
+        if self.world.plan.late_replies && !partition.early_links.is_empty() {
+            self.deliver_late_replies(&partition).await;
         } else {
-            let (low, high) = cut.lasts_ms(self.world.plan.settings.election_max_ms);
-            self.wait(low, high).await;
+            let (low, high) = partition.duration_range_ms(self.world.plan.settings.election_max_ms);
+            self.sleep_within_deadline(low, high).await;
         }
-        for (from, to) in &cut.links {
+        for (from, to) in &partition.links {
             self.world.net.heal(*from, *to);
         }
-        let nodes = cut.nodes();
-        let detail = format!("{}: {} links", cut.kind, cut.links.len());
-        let evidence = happened(held() - before, "messages had to wait");
-        self.note(since, "partition", &nodes, detail, evidence);
+        let nodes = partition.nodes();
+        let detail = format!("{}: {} links", partition.kind, partition.links.len());
+        let evidence = evidence_of(held() - before, "messages had to wait");
+        self.record_fault(since, "partition", &nodes, detail, evidence);
     }
 
     /// Long enough that the others elect a leader, whom their clients find, and too short for the old one to have given up its calls: their
     /// answers come first, and all else a second later.
-    async fn answer_late(&self, cut: &Cut) {
+    async fn deliver_late_replies(&self, partition: &Partition) {
         let election = self.world.plan.settings.election_max_ms;
-        self.wait(2 * election, 2 * election).await;
-        let of_clients = cut.links.iter().filter(|(from, to)| *from >= CLIENTS || *to >= CLIENTS);
-        of_clients.for_each(|(from, to)| self.world.net.reset(*from, *to));
-        cut.first.iter().for_each(|(from, to)| self.world.net.let_answers(*from, *to));
-        self.wait(1_000, 1_000).await;
+        self.sleep_within_deadline(2 * election, 2 * election).await;
+        let client_links = partition
+            .links
+            .iter()
+            .filter(|(from, to)| *from >= FIRST_CLIENT_HOST || *to >= FIRST_CLIENT_HOST);
+        client_links.for_each(|(from, to)| self.world.net.reset(*from, *to));
+        partition.early_links.iter().for_each(|(from, to)| self.world.net.allow_replies(*from, *to));
+        self.sleep_within_deadline(1_000, 1_000).await;
     }
 
     /// Time and again some links of one machine are worse than all others, often in one direction only.
-    async fn spoil_links(self) {
+    async fn degrade_links(self) {
         let slowed = || self.world.net.counts().get("slowed").copied().unwrap_or(0);
-        while Instant::now() < self.until {
+        while Instant::now() < self.deadline {
             let (before, since) = (slowed(), self.world.stopwatch.now_ns());
-            let ids = self.world.ids();
-            let bad = self.rng.of(&ids);
-            let others = ids.iter().filter(|id| **id != bad);
-            let links = others.flat_map(|other| [(bad, *other), (*other, bad)]);
+            let ids = self.world.host_ids();
+            let victim = self.rng.one_of(&ids);
+            let others = ids.iter().filter(|id| **id != victim);
+            let links = others.flat_map(|other| [(victim, *other), (*other, victim)]);
             let links: Vec<_> = links.filter(|_| self.rng.permille(600)).collect();
-            let slow = self.rng.millis(1, self.rng.of(&[5, 50, 300]));
-            let loss = self.rng.of(&[0, 50, 300]);
-            links.iter().for_each(|(from, to)| self.world.net.spoil(*from, *to, slow, loss));
-            self.wait(1_000, 10_000).await;
-            links.iter().for_each(|(from, to)| self.world.net.spoil(*from, *to, Duration::ZERO, 0));
+            let slow = self.rng.millis(1, self.rng.one_of(&[5, 50, 300]));
+            let loss = self.rng.one_of(&[0, 50, 300]);
+            links.iter().for_each(|(from, to)| self.world.net.degrade(*from, *to, slow, loss));
+            self.sleep_within_deadline(1_000, 10_000).await;
+            links.iter().for_each(|(from, to)| self.world.net.degrade(*from, *to, Duration::ZERO, 0));
             let detail = format!("{} links: {slow:?} more, {loss} of 1000 messages lost", links.len());
-            let evidence = happened(slowed() - before, "messages slowed");
-            self.note(since, "bad_links", &[bad], detail, evidence);
-            self.wait(500, 5_000).await;
+            let evidence = evidence_of(slowed() - before, "messages slowed");
+            self.record_fault(since, "bad_links", &[victim], detail, evidence);
+            self.sleep_within_deadline(500, 5_000).await;
         }
     }
 
-    fn clock(&self) {
-        let id = self.rng.of(&self.world.ids());
-        let jump = signed(&self.rng, 5_000);
-        self.world.machine(id).clock.jump(jump);
+    fn jump_clock(&self) {
+        let id = self.rng.one_of(&self.world.host_ids());
+        let jump = random_signed(&self.rng, 5_000);
+        self.world.host(id).clock.jump(jump);
         let since = self.world.stopwatch.now_ns();
-        self.note(since, "clock", &[id], format!("jumped by {jump} ms"), "set".to_owned());
+        self.record_fault(since, "clock", &[id], format!("jumped by {jump} ms"), "set".to_owned());
     }
 
-    async fn disk(&self) {
-        let id = self.rng.of(&self.world.ids());
+    async fn disk_fault(&self) {
+        let id = self.rng.one_of(&self.world.host_ids());
         let since = self.world.stopwatch.now_ns();
-        let before = self.world.machine(id).drive.counts();
-        let (kind, detail) = self.world.spoil_disk(id, &self.rng);
-        self.wait(100, 4_000).await;
-        self.world.mend_disk(id);
-        let after = self.world.machine(id).drive.counts();
+        let before = self.world.host(id).disk.stats();
+        let (kind, detail) = self.world.inject_disk_fault(id, &self.rng);
+        self.sleep_within_deadline(100, 4_000).await;
+        self.world.heal_disk(id);
+        let after = self.world.host(id).disk.stats();
         let evidence = match kind {
-            "slow_disk" => happened(after.syncs - before.syncs, "syncs"),
-            "stalled_disk" => happened(after.stalls - before.stalls, "looks whether the stall is over"),
-            _ => happened(after.errors - before.errors, "errors"),
+            "slow_disk" => evidence_of(after.syncs - before.syncs, "syncs"),
+            "stalled_disk" => evidence_of(after.stalls - before.stalls, "looks whether the stall is over"),
+            _ => evidence_of(after.errors - before.errors, "errors"),
         };
-        self.note(since, kind, &[id], detail, evidence);
+        self.record_fault(since, kind, &[id], detail, evidence);
     }
 
     /// The object store is gone for a while: longer than a request is tried, at times.
-    async fn store_out(&self) {
+    async fn store_outage(&self) {
         let refused = || self.world.store.counts().get("store_refused").copied().unwrap_or(0);
         let (before, since) = (refused(), self.world.stopwatch.now_ns());
-        self.world.store.set_out(true);
-        self.wait(100, self.rng.of(&[500, 3_000, 15_000])).await;
-        self.world.store.set_out(false);
-        let evidence = happened(refused() - before, "requests found nobody");
-        self.note(since, "store_out", &[], "nobody answers".to_owned(), evidence);
+        self.world.store.set_unavailable(true);
+        self.sleep_within_deadline(100, self.rng.one_of(&[500, 3_000, 15_000])).await;
+        self.world.store.set_unavailable(false);
+        let evidence = evidence_of(refused() - before, "requests found nobody");
+        self.record_fault(since, "store_out", &[], "nobody answers".to_owned(), evidence);
     }
 
     /// Rot or loss of a disk: always the same machine's, so that of no group more than a minority is damaged.
-    async fn damage(&self, class: Class) {
-        let id = self.world.plan.weakest;
+    async fn corrupt_or_wipe(&self, class: FaultClass) {
+        let id = self.world.plan.disk_loss_host;
         let since = self.world.stopwatch.now_ns();
         // What rots together with a power cut may be a tail that nobody can tell from one that was never written: the log's
         // mark is exact only after the end of a process.
-        if !self.world.crash(id, class == Class::Rot) {
+        if !self.world.crash(id, class == FaultClass::Corruption) {
             return;
         }
-        self.wait(20, 1_000).await;
-        if self.world.machine(id).is_on() {
+        self.sleep_within_deadline(20, 1_000).await;
+        if self.world.host(id).is_running() {
             // Somebody else's fault has ended meanwhile and has started it.
             return;
         }
-        let before = stale_replay::registered(&self.world, id);
+        let before = stale_replay::registered_node(&self.world, id);
         let (kind, detail) = match class {
-            Class::Wipe => ("wipe", self.world.wipe_disk(id)),
-            _ => ("rot", self.world.rot_disk(id, &self.rng)),
+            FaultClass::Wipe => ("wipe", self.world.wipe_disk(id)),
+            _ => ("rot", self.world.corrupt_disk(id, &self.rng)),
         };
         self.world.start(id);
-        self.note(since, kind, &[id], detail.clone(), detail);
+        self.record_fault(since, kind, &[id], detail.clone(), detail);
         // Drawn apart, so that a seed stays what it was.
-        let late = self.world.rng.fork("late registration", since);
-        if let Some(before) = before.filter(|_| class == Class::Wipe && late.permille(300)) {
-            sleep(late.millis(100, 3_000)).await;
-            stale_replay::register_late(&self.world, before).await;
+        let late_rng = self.world.rng.fork("late registration", since);
+        if let Some(before) = before.filter(|_| class == FaultClass::Wipe && late_rng.permille(300)) {
+            sleep(late_rng.millis(100, 3_000)).await;
+            stale_replay::replay_registration(&self.world, before).await;
         }
     }
 }
 
 /// The evidence that something happened so many times.
-pub fn happened(count: u64, what: &str) -> String {
-    if count == 0 { String::new() } else { format!("{count} {what}") }
+pub fn evidence_of(count: u64, message: &str) -> String {
+    if count == 0 { String::new() } else { format!("{count} {message}") }
 }
 
 /// How long somebody who operates the cluster takes to notice a node that ended.
-const NOTICE: Duration = Duration::from_millis(500);
+const OPERATOR_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Restarts nodes that gave up, and replaces the disk of one that cannot start from it. Never ends.
-pub async fn operate(world: Arc<World>) {
+pub async fn run_operator(world: Arc<World>) {
     loop {
-        sleep(NOTICE).await;
-        for id in world.ids() {
-            world.care(id);
+        sleep(OPERATOR_POLL_INTERVAL).await;
+        for id in world.host_ids() {
+            world.supervise(id);
         }
     }
 }

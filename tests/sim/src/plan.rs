@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use flotilla_env::failpoints::failpoint;
-use flotilla_node::Settings;
+use flotilla_node::NodeSettings;
 use flotilla_shardkv::KvLimits;
 use flotilla_workload as workload;
 
-use crate::drive::usual_sync;
-use crate::net::Weather;
-use crate::store::StoreWeather;
+use crate::host_disk::random_sync_latency_ms;
+use crate::net::LinkFaults;
+use crate::objstore::StoreFaults;
 use flotilla_env::Rng;
 
 /// A class of faults. A run uses some of them, or none.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum)]
-pub enum Class {
+pub enum FaultClass {
     /// Machines die and come back: one, a group's, all.
     Crash,
     /// Machines hold their breath.
@@ -31,37 +31,37 @@ pub enum Class {
     /// Disks are slow, full, or fail.
     Disk,
     /// What lies on a disk rots while its machine is down.
-    Rot,
+    Corruption,
     /// A machine comes back with an empty disk.
     Wipe,
     /// Clocks are off, drift and jump.
     Clock,
     /// The code itself does the unusual: its fault sites.
-    Sites,
+    Failpoints,
     /// The object store is out, slow, loses answers, refuses.
     Store,
 }
 
 /// Every class.
-pub const CLASSES: [Class; 10] = [
-    Class::Crash,
-    Class::Pause,
-    Class::Partition,
-    Class::Network,
-    Class::Disk,
-    Class::Rot,
-    Class::Wipe,
-    Class::Clock,
-    Class::Sites,
-    Class::Store,
+pub const FAULT_CLASSES: [FaultClass; 10] = [
+    FaultClass::Crash,
+    FaultClass::Pause,
+    FaultClass::Partition,
+    FaultClass::Network,
+    FaultClass::Disk,
+    FaultClass::Corruption,
+    FaultClass::Wipe,
+    FaultClass::Clock,
+    FaultClass::Failpoints,
+    FaultClass::Store,
 ];
 
 /// Those that every seed draws from. What came later is drawn apart, so that a seed stays what it was.
-const DRAWN: usize = 9;
+const BASE_CLASS_COUNT: usize = 9;
 
 /// Every choice of one run.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct SimPlan {
     /// Where everything comes from.
     pub seed: u64,
     /// How many nodes.
@@ -71,47 +71,47 @@ pub struct Plan {
     /// The shard groups that may join, with their nodes.
     pub groups: Vec<(u64, Vec<u64>)>,
     /// How many of them join at the start.
-    pub groups_first: usize,
+    pub initial_groups: usize,
     /// How many shards.
     pub shards: u32,
     /// What every node is told.
-    pub settings: Settings,
+    pub settings: NodeSettings,
     /// The faults of this run.
-    pub classes: BTreeSet<Class>,
+    pub classes: BTreeSet<FaultClass>,
     /// The fault sites that fire every other time while there are faults.
-    pub favoured: Vec<&'static str>,
+    pub forced_failpoints: Vec<&'static str>,
     /// The network, while there are faults.
-    pub weather: Weather,
+    pub link_faults: LinkFaults,
     /// When a leader was cut off, the answers to what it had sent come first, and news of its successor a second later.
-    pub late_answers: bool,
+    pub late_replies: bool,
     /// How long there are faults.
-    pub faults_for: Duration,
+    pub fault_duration: Duration,
     /// Between two faults.
-    pub fault_pause_ms: (u64, u64),
+    pub fault_interval_ms: (u64, u64),
     /// How many clients.
     pub clients: usize,
     /// How many administrators.
     pub admins: usize,
     /// The load, apart from its clients.
-    pub load: workload::Plan,
+    pub workload: workload::WorkloadOptions,
     /// How long a sync takes on a disk that works, in milliseconds from and to.
     pub sync_ms: (u64, u64),
     /// Disks say that they synced and did not.
-    pub lying: bool,
+    pub fake_fsync: bool,
     /// Whether the disks hold RocksDB.
-    pub rocks: bool,
+    pub rocksdb: bool,
     /// The one machine whose disk may be lost or rot.
-    pub weakest: u64,
+    pub disk_loss_host: u64,
     /// Whether the cluster is carried to the object store meanwhile, again and again.
     pub migrates: bool,
     /// What the object store is like, while there are faults.
-    pub store: StoreWeather,
+    pub store_faults: StoreFaults,
     /// Whether files go in many parts, so that one may die between two of them.
     pub small_parts: bool,
     /// Whether, in the end, everything is lost and the last dump restored into a fresh cluster.
     pub restores: bool,
     /// Between two changes of an administrator.
-    pub admin_pause: std::ops::Range<Duration>,
+    pub admin_interval: std::ops::Range<Duration>,
     /// How often an administrator joins, leaves, moves, and changes replicas and leaders.
     pub admin_weights: [u32; 4],
 }
@@ -121,29 +121,29 @@ pub struct Plan {
 pub struct Overrides {
     /// Only these classes of faults, as far as the seed has them.
     #[arg(long, value_enum, value_delimiter = ',')]
-    pub classes: Option<Vec<Class>>,
+    pub classes: Option<Vec<FaultClass>>,
     /// Without these classes of faults.
     #[arg(long, value_enum, value_delimiter = ',')]
-    pub without: Vec<Class>,
+    pub without: Vec<FaultClass>,
     /// No faults at all.
     #[arg(long)]
-    pub calm: bool,
+    pub no_faults: bool,
     /// With these classes of faults, whatever the seed says.
     #[arg(long, value_enum, value_delimiter = ',')]
-    pub with: Vec<Class>,
+    pub with: Vec<FaultClass>,
     /// On the wire instead: a smaller cluster with real HTTP/2 over a simulated TCP. But for the time with faults, all else follows
     /// from the seed there.
     #[arg(
         long,
         conflicts_with_all = ["classes", "without", "calm", "with", "favour", "late_answers", "clients", "admins", "migrates", "restores", "lying", "cell"]
     )]
-    pub wire: bool,
+    pub tcp: bool,
     /// These fault sites of the code fire every other time, as long as there are faults.
-    #[arg(long, value_delimiter = ',', value_parser = site_parser())]
-    pub favour: Vec<&'static str>,
+    #[arg(long, value_delimiter = ',', value_parser = failpoint_parser())]
+    pub failpoints: Vec<&'static str>,
     /// When a partition that cut off a leader ends, the answers to what it had sent come first, and all else a second later.
     #[arg(long)]
-    pub late_answers: bool,
+    pub late_replies: bool,
     /// How many simulated milliseconds there are faults.
     #[arg(long)]
     pub faults_ms: Option<u64>,
@@ -161,43 +161,43 @@ pub struct Overrides {
     pub restores: Option<bool>,
     /// Disks say that they synced and did not: the harness must find out.
     #[arg(long)]
-    pub lying: bool,
+    pub fake_fsync: bool,
     /// On RocksDB in temporary directories. Power cuts are kills there, and nothing rots.
     #[arg(long, conflicts_with_all = ["lying", "wire"])]
-    pub rocks: bool,
+    pub rocksdb: bool,
     /// One cell of the table of trouble during a move, as `source-leader:seal:kill`.
     #[arg(long)]
-    pub cell: Option<String>,
+    pub case: Option<String>,
 }
 
 impl Overrides {
     /// The options that say the same on a command line.
-    pub fn words(&self) -> String {
-        let mut words = String::new();
+    pub fn to_flags(&self) -> String {
+        let mut args = String::new();
         if let Some(classes) = &self.classes {
-            words += &format!(" --classes {}", names(classes));
+            args += &format!(" --classes {}", class_names(classes));
         }
         if !self.without.is_empty() {
-            words += &format!(" --without {}", names(&self.without));
+            args += &format!(" --without {}", class_names(&self.without));
         }
         if !self.with.is_empty() {
-            words += &format!(" --with {}", names(&self.with));
+            args += &format!(" --with {}", class_names(&self.with));
         }
-        if !self.favour.is_empty() {
-            words += &format!(" --favour {}", self.favour.join(","));
+        if !self.failpoints.is_empty() {
+            args += &format!(" --favour {}", self.failpoints.join(","));
         }
         let flags = [
-            ("late-answers", self.late_answers),
-            ("calm", self.calm),
-            ("wire", self.wire),
-            ("lying", self.lying),
-            ("rocks", self.rocks),
+            ("late-answers", self.late_replies),
+            ("calm", self.no_faults),
+            ("wire", self.tcp),
+            ("lying", self.fake_fsync),
+            ("rocks", self.rocksdb),
         ];
         for (name, _) in flags.into_iter().filter(|(_, is_set)| *is_set) {
-            words += &format!(" --{name}");
+            args += &format!(" --{name}");
         }
-        if let Some(cell) = &self.cell {
-            words += &format!(" --cell {cell}");
+        if let Some(case) = &self.case {
+            args += &format!(" --cell {case}");
         }
         let numbers = [
             ("faults-ms", self.faults_ms),
@@ -206,20 +206,20 @@ impl Overrides {
         ];
         for (name, number) in numbers {
             if let Some(number) = number {
-                words += &format!(" --{name} {number}");
+                args += &format!(" --{name} {number}");
             }
         }
         if let Some(migrates) = self.migrates {
-            words += &format!(" --migrates {migrates}");
+            args += &format!(" --migrates {migrates}");
         }
         if let Some(restores) = self.restores {
-            words += &format!(" --restores {restores}");
+            args += &format!(" --restores {restores}");
         }
-        words
+        args
     }
 
-    fn apply(&self, drawn: BTreeSet<Class>) -> BTreeSet<Class> {
-        if self.calm {
+    fn apply(&self, drawn: BTreeSet<FaultClass>) -> BTreeSet<FaultClass> {
+        if self.no_faults {
             return BTreeSet::new();
         }
         let mut classes = drawn;
@@ -231,99 +231,105 @@ impl Overrides {
 }
 
 /// Reads the name of a fault site.
-fn site_parser() -> impl TypedValueParser<Value = &'static str> {
-    let named = |name: String| failpoint::ALL.iter().copied().find(|site| *site == name);
+fn failpoint_parser() -> impl TypedValueParser<Value = &'static str> {
+    let find_failpoint = |name: String| failpoint::ALL.iter().copied().find(|known| *known == name);
     let names = PossibleValuesParser::new(failpoint::ALL.iter().copied());
-    names.try_map(move |name| named(name).ok_or("no such site"))
+    names.try_map(move |name| find_failpoint(name).ok_or("no such site"))
 }
 
-fn names(classes: &[Class]) -> String {
+fn class_names(classes: &[FaultClass]) -> String {
     let names: Vec<String> = classes.iter().map(|class| format!("{class:?}").to_lowercase()).collect();
     names.join(",")
 }
 
-impl Plan {
+impl SimPlan {
     /// The plan of a seed.
-    pub fn draw(seed: u64, overrides: &Overrides) -> Self {
+    pub fn from_seed(seed: u64, overrides: &Overrides) -> Self {
         let rng = Rng::new(seed).fork("plan", 0);
         let nodes = rng.range(3, 5);
-        let groups = (1..=rng.range(1, 3)).map(|gid| (gid, members(&rng, nodes))).collect::<Vec<_>>();
-        let groups_first = usize::try_from(rng.range(1, groups.len() as u64)).unwrap_or(1);
-        let shards = u32::try_from(rng.of(&[1, 2, 4, 6, 8, 12])).unwrap_or(4);
-        let settings = settings(&rng);
-        let carrying = rng.fork("carrying", 0);
-        let migrates = overrides.migrates.unwrap_or(carrying.permille(500));
-        let mut classes = classes(&rng);
-        if migrates && !classes.is_empty() && carrying.permille(500) {
-            classes.insert(Class::Store);
+        let groups = (1..=rng.range(1, 3)).map(|gid| (gid, random_members(&rng, nodes))).collect::<Vec<_>>();
+        let initial_groups = usize::try_from(rng.range(1, groups.len() as u64)).unwrap_or(1);
+        let shards = u32::try_from(rng.one_of(&[1, 2, 4, 6, 8, 12])).unwrap_or(4);
+        let settings = random_settings(&rng);
+        let migration_rng = rng.fork("carrying", 0);
+        let migrates = overrides.migrates.unwrap_or(migration_rng.permille(500));
+        let mut classes = random_classes(&rng);
+        if migrates && !classes.is_empty() && migration_rng.permille(500) {
+            classes.insert(FaultClass::Store);
         }
-        let own_weather = classes.contains(&Class::Network);
+        let has_network_faults = classes.contains(&FaultClass::Network);
         let classes = overrides.apply(classes);
-        let store = match classes.contains(&Class::Store) {
-            true => store(&carrying),
-            false => StoreWeather::default(),
+        let store_faults = match classes.contains(&FaultClass::Store) {
+            true => random_store_faults(&migration_rng),
+            false => StoreFaults::default(),
         };
         // What is asked otherwise changes nothing else of the seed.
-        let weather = if own_weather { weather(&rng) } else { weather(&rng.fork("weather", 0)) };
-        let weather = if classes.contains(&Class::Network) { weather } else { Weather::calm() };
-        let faults_for = Duration::from_millis(overrides.faults_ms.unwrap_or(rng.range(8_000, 25_000)));
-        let slowest = rng.of(&[500, 1_500, 4_000]);
+        let link_faults = if has_network_faults {
+            random_link_faults(&rng)
+        } else {
+            random_link_faults(&rng.fork("weather", 0))
+        };
+        let link_faults =
+            if classes.contains(&FaultClass::Network) { link_faults } else { LinkFaults::none() };
+        let fault_duration = Duration::from_millis(overrides.faults_ms.unwrap_or(rng.range(8_000, 25_000)));
+        let slowest = rng.one_of(&[500, 1_500, 4_000]);
         let clients = usize::try_from(rng.range(2, 10)).unwrap_or(4);
-        let admins = usize::try_from(rng.of(&[0, 1, 1, 2, 3])).unwrap_or(1);
+        let admins = usize::try_from(rng.one_of(&[0, 1, 1, 2, 3])).unwrap_or(1);
         Self {
             seed,
             nodes,
             controllers: 3,
             groups,
-            groups_first,
+            initial_groups,
             shards,
             settings,
             classes,
-            favoured: overrides.favour.clone(),
-            weather,
-            late_answers: overrides.late_answers,
-            faults_for,
-            fault_pause_ms: (slowest / 10, slowest),
+            forced_failpoints: overrides.failpoints.clone(),
+            link_faults,
+            late_replies: overrides.late_replies,
+            fault_duration,
+            fault_interval_ms: (slowest / 10, slowest),
             clients: overrides.clients.unwrap_or(clients),
             admins: overrides.admins.unwrap_or(admins),
-            load: load(&rng, seed),
-            sync_ms: usual_sync(&rng),
-            lying: overrides.lying,
-            rocks: overrides.rocks,
+            workload: random_workload(&rng, seed),
+            sync_ms: random_sync_latency_ms(&rng),
+            fake_fsync: overrides.fake_fsync,
+            rocksdb: overrides.rocksdb,
             migrates,
-            store,
+            store_faults,
             small_parts: rng.fork("small parts", 0).permille(500),
             restores: migrates && overrides.restores.unwrap_or(rng.fork("restoring", 0).permille(400)),
-            weakest: rng.range(1, nodes),
-            admin_pause: Duration::from_millis(50)..Duration::from_millis(rng.of(&[300, 1_500, 5_000])),
-            admin_weights: admin_weights(&rng),
+            disk_loss_host: rng.range(1, nodes),
+            admin_interval: Duration::from_millis(50)
+                ..Duration::from_millis(rng.one_of(&[300, 1_500, 5_000])),
+            admin_weights: random_admin_weights(&rng),
         }
     }
 
     /// The choices, for the record.
-    pub fn words(&self) -> BTreeMap<String, String> {
-        let say = |name: &str, value: String| (name.to_owned(), value);
+    pub fn describe(&self) -> BTreeMap<String, String> {
+        let entry = |name: &str, value: String| (name.to_owned(), value);
         BTreeMap::from([
-            say("nodes", self.nodes.to_string()),
-            say("groups", format!("{:?}, {} at first", self.groups, self.groups_first)),
-            say("shards", self.shards.to_string()),
-            say("settings", format!("{:?}", self.settings)),
-            say("faults", format!("{:?} for {:?}", self.classes, self.faults_for)),
-            say("weather", format!("{:?}", self.weather)),
-            say("cloud migrations", format!("{}, {:?}", self.migrates, self.store)),
-            say("restore", self.restores.to_string()),
-            say("clients", format!("{} and {} administrators", self.clients, self.admins)),
+            entry("nodes", self.nodes.to_string()),
+            entry("groups", format!("{:?}, {} at first", self.groups, self.initial_groups)),
+            entry("shards", self.shards.to_string()),
+            entry("settings", format!("{:?}", self.settings)),
+            entry("faults", format!("{:?} for {:?}", self.classes, self.fault_duration)),
+            entry("weather", format!("{:?}", self.link_faults)),
+            entry("cloud migrations", format!("{}, {:?}", self.migrates, self.store_faults)),
+            entry("restore", self.restores.to_string()),
+            entry("clients", format!("{} and {} administrators", self.clients, self.admins)),
         ])
     }
 }
 
 /// How often administrators do what; replicas change in a third of the seeds.
-pub(crate) fn admin_weights(rng: &Rng) -> [u32; 4] {
+pub(crate) fn random_admin_weights(rng: &Rng) -> [u32; 4] {
     [1, 1, 3, 5 * u32::from(rng.fork("replica changes", 0).permille(333))]
 }
 
 /// Three nodes of these many; now and then one or two would do as well, but only three survive a crash.
-fn members(rng: &Rng, nodes: u64) -> Vec<u64> {
+fn random_members(rng: &Rng, nodes: u64) -> Vec<u64> {
     let mut all: Vec<u64> = (1..=nodes).collect();
     rng.shuffle(&mut all);
     all.truncate(3);
@@ -331,42 +337,42 @@ fn members(rng: &Rng, nodes: u64) -> Vec<u64> {
     all
 }
 
-fn classes(rng: &Rng) -> BTreeSet<Class> {
+fn random_classes(rng: &Rng) -> BTreeSet<FaultClass> {
     match rng.below(5) {
         0 => BTreeSet::new(),
-        1 => rng.pick(&CLASSES[..DRAWN]).copied().into_iter().collect(),
+        1 => rng.pick(&FAULT_CLASSES[..BASE_CLASS_COUNT]).copied().into_iter().collect(),
         _ => {
             // Each with the same chance, which differs from run to run.
             let permille = rng.range(200, 800);
-            CLASSES[..DRAWN].iter().copied().filter(|_| rng.permille(permille)).collect()
+            FAULT_CLASSES[..BASE_CLASS_COUNT].iter().copied().filter(|_| rng.permille(permille)).collect()
         }
     }
 }
 
-fn settings(rng: &Rng) -> Settings {
-    let heartbeat_ms = rng.of(&[50, 100, 100, 200]);
+fn random_settings(rng: &Rng) -> NodeSettings {
+    let heartbeat_ms = rng.one_of(&[50, 100, 100, 200]);
     let election_min_ms = heartbeat_ms * rng.range(3, 5);
-    Settings {
+    NodeSettings {
         heartbeat_ms,
         election_min_ms,
         election_max_ms: election_min_ms * rng.range(14, 20) / 10,
-        snapshot_log_entries: rng.of(&[10, 20, 50, 100, 200_000]),
-        chunk_bytes: usize::try_from(rng.of(&[1, 64, 1024, 1 << 20])).unwrap_or(1024),
-        bulk_bytes_min: bulk_bytes_min(rng),
-        moves_max: usize::try_from(rng.of(&[1, 2, 4, 8])).unwrap_or(4),
+        snapshot_log_entries: rng.one_of(&[10, 20, 50, 100, 200_000]),
+        chunk_bytes: usize::try_from(rng.one_of(&[1, 64, 1024, 1 << 20])).unwrap_or(1024),
+        bulk_bytes_min: random_bulk_bytes_min(rng),
+        moves_max: usize::try_from(rng.one_of(&[1, 2, 4, 8])).unwrap_or(4),
         block_cache_bytes: 1 << 20,
-        kv_limits: kv_limits(rng),
-        ..Settings::default()
+        kv_limits: random_kv_limits(rng),
+        ..NodeSettings::default()
     }
 }
 
 /// Every piece of rows is a table, most are, or none.
-pub(crate) fn bulk_bytes_min(rng: &Rng) -> usize {
-    usize::try_from(rng.fork("bulk", 0).of(&[1, 100, 1 << 20])).unwrap_or(100)
+pub(crate) fn random_bulk_bytes_min(rng: &Rng) -> usize {
+    usize::try_from(rng.fork("bulk", 0).one_of(&[1, 100, 1 << 20])).unwrap_or(100)
 }
 
 /// In a fifth of the seeds shards forget retries within a run: by age, or for want of room.
-fn kv_limits(rng: &Rng) -> KvLimits {
+fn random_kv_limits(rng: &Rng) -> KvLimits {
     let rng = rng.fork("sessions", 0);
     match rng.below(10) {
         0 => KvLimits { session_window_ms: rng.range(2_000, 8_000), ..KvLimits::default() },
@@ -375,52 +381,52 @@ fn kv_limits(rng: &Rng) -> KvLimits {
     }
 }
 
-fn weather(rng: &Rng) -> Weather {
-    let slow = rng.of(&[200, 1_000, 5_000, 40_000]);
-    let some = |permille: &[u64]| rng.of(permille);
-    Weather {
+fn random_link_faults(rng: &Rng) -> LinkFaults {
+    let slow = rng.one_of(&[200, 1_000, 5_000, 40_000]);
+    let pick = |permille: &[u64]| rng.one_of(permille);
+    LinkFaults {
         latency_us_min: slow / 5,
         latency_us_max: slow,
-        tail_permille: some(&[0, 1, 10, 50]),
-        tail_ms_max: some(&[20, 200, 2_000]),
-        lose_request_permille: some(&[0, 5, 30, 100]),
-        lose_reply_permille: some(&[0, 5, 30, 100]),
-        duplicate_permille: some(&[0, 10, 100]),
-        reset_permyriad: some(&[0, 1, 5, 30]),
+        tail_permille: pick(&[0, 1, 10, 50]),
+        tail_ms_max: pick(&[20, 200, 2_000]),
+        lose_request_permille: pick(&[0, 5, 30, 100]),
+        lose_reply_permille: pick(&[0, 5, 30, 100]),
+        duplicate_permille: pick(&[0, 10, 100]),
+        reset_permyriad: pick(&[0, 1, 5, 30]),
     }
 }
 
-fn store(rng: &Rng) -> StoreWeather {
-    StoreWeather {
-        slowest_ms: rng.of(&[0, 5, 50, 500]),
-        lose_permille: rng.of(&[0, 0, 10, 100]),
-        lose_answer_permille: rng.of(&[0, 10, 50, 200]),
-        error_permille: rng.of(&[0, 10, 50, 300]),
-        wrong_etag_permille: rng.of(&[0, 0, 10, 100]),
-        out: false,
+fn random_store_faults(rng: &Rng) -> StoreFaults {
+    StoreFaults {
+        latency_ms_max: rng.one_of(&[0, 5, 50, 500]),
+        lose_request_permille: rng.one_of(&[0, 0, 10, 100]),
+        lose_response_permille: rng.one_of(&[0, 10, 50, 200]),
+        error_permille: rng.one_of(&[0, 10, 50, 300]),
+        wrong_etag_permille: rng.one_of(&[0, 0, 10, 100]),
+        unavailable: false,
     }
 }
 
-fn load(rng: &Rng, seed: u64) -> workload::Plan {
-    let usual = workload::Plan {
+fn random_workload(rng: &Rng, seed: u64) -> workload::WorkloadOptions {
+    let base = workload::WorkloadOptions {
         seed: rng.next_u64() ^ seed,
-        crew: usize::try_from(rng.range(2, 6)).unwrap_or(4),
+        workers_per_key: usize::try_from(rng.range(2, 6)).unwrap_or(4),
         append_keys: usize::try_from(rng.range(1, 6)).unwrap_or(4),
         shared_keys: usize::try_from(rng.range(1, 6)).unwrap_or(4),
-        ops_per_key: rng.of(&[40, 100, 200]),
-        value_bytes: 8..rng.of(&[20, 100, 1_000]),
-        think: Duration::ZERO..Duration::from_millis(rng.of(&[40, 100, 200])),
+        ops_per_key: rng.one_of(&[40, 100, 200]),
+        value_bytes: 8..rng.one_of(&[20, 100, 1_000]),
+        think_time: Duration::ZERO..Duration::from_millis(rng.one_of(&[40, 100, 200])),
         batch_per_mille: 80,
         scan_per_mille: 15,
         expire_per_mille: 40,
-        ..workload::Plan::default()
+        ..workload::WorkloadOptions::default()
     };
     if !rng.fork("hot", 0).permille(100) {
-        return usual;
+        return base;
     }
     // Everybody at two keys, with large values and hardly a pause.
-    let think = Duration::ZERO..Duration::from_millis(5);
-    workload::Plan { append_keys: 1, shared_keys: 1, value_bytes: 8..5_000, think, ..usual }
+    let think_time = Duration::ZERO..Duration::from_millis(5);
+    workload::WorkloadOptions { append_keys: 1, shared_keys: 1, value_bytes: 8..5_000, think_time, ..base }
 }
 
 #[cfg(test)]
@@ -430,17 +436,19 @@ mod tests {
     /// One more draw from the plan's own rng shifts all later ones, and every seed of the corpus is another world. What is new takes a
     /// [`Rng::fork`].
     #[test]
-    fn seeds_stay_what_they_were() {
-        let drawn = |seed| {
-            let Plan { nodes, classes, faults_for, weakest, admin_pause, .. } =
-                Plan::draw(seed, &Overrides::default());
-            format!("{nodes} nodes, {classes:?} for {faults_for:?}, {weakest} is weak, {admin_pause:?}")
+    fn seeds_map_to_stable_plans() {
+        let describe_seed = |seed| {
+            let SimPlan { nodes, classes, fault_duration, disk_loss_host, admin_interval, .. } =
+                SimPlan::from_seed(seed, &Overrides::default());
+            format!(
+                "{nodes} nodes, {classes:?} for {fault_duration:?}, {disk_loss_host} is weak, {admin_interval:?}"
+            )
         };
-        let then = [
+        let expected = [
             "5 nodes, {} for 11.006s, 5 is weak, 50ms..300ms",
             "4 nodes, {Wipe} for 17.528s, 2 is weak, 50ms..300ms",
             "3 nodes, {Crash, Pause, Partition, Network, Disk, Clock, Sites} for 11.104s, 3 is weak, 50ms..1.5s",
         ];
-        assert_eq!([1058, 900_000_076, 1_795_178_933_096].map(drawn), then);
+        assert_eq!([1058, 900_000_076, 1_795_178_933_096].map(describe_seed), expected);
     }
 }

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use flotilla_types::ClusterId;
 
-use crate::net::MachineId;
+use crate::net::HostId;
 
 /// Another cluster on the machines of the first one, of which nothing is left.
 #[derive(Clone, Debug)]
-pub struct Anew {
+pub struct ClusterReset {
     /// Its id.
     pub cluster: ClusterId,
     /// Its shards.
     pub shards: u32,
     /// Up to which life each machine belonged to the first one.
-    pub lives: BTreeMap<MachineId, u64>,
+    pub last_incarnations: BTreeMap<HostId, u64>,
 }

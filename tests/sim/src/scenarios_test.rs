@@ -8,28 +8,28 @@ use std::time::Duration;
 
 use flotilla_client::Client;
 use flotilla_env::failpoints::probe;
-use flotilla_node::Settings;
+use flotilla_node::NodeSettings;
 use flotilla_proto::kv_v1::{MoveProgress, ReplicaStatus};
 use flotilla_types::{GroupId, ShardId, shard_of_key};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::host::Life;
-use crate::net::MachineId;
-use crate::plan::{Overrides, Plan};
+use crate::host::NodeStatus;
+use crate::net::HostId;
+use crate::plan::{Overrides, SimPlan};
 use crate::trace::Trace;
 use crate::world::World;
-use crate::{matrix, observe, run};
+use crate::{fault_matrix, observe, run};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITERS: usize = 4;
 /// The nodes of groups 1 and 2, as in the table of trouble.
-const SOURCE: [MachineId; 3] = [4, 5, 6];
-const TARGET: [MachineId; 3] = [7, 8, 9];
+const SOURCE: [HostId; 3] = [4, 5, 6];
+const TARGET: [HostId; 3] = [7, 8, 9];
 
 /// Two groups apart from each other, each with one shard and its writers.
-struct Scene {
+struct Fixture {
     world: Arc<World>,
     client: Client,
     /// The shards that groups 1 and 2 had at first.
@@ -38,10 +38,10 @@ struct Scene {
 
 struct Writers {
     shard: ShardId,
-    acks: Arc<Mutex<Acks>>,
+    acks: Arc<Mutex<AckStats>>,
 }
 
-struct Acks {
+struct AckStats {
     last: Instant,
     gap_max: Duration,
     failures: Vec<String>,
@@ -51,12 +51,12 @@ impl Writers {
     fn start(client: &Client, gid: u64) -> Self {
         let owned = client.config().owners().find(|(_, owner)| owner.get() == gid);
         let (shard, _) = owned.expect("each group has a shard");
-        let acks = Acks { last: Instant::now(), gap_max: Duration::ZERO, failures: Vec::new() };
+        let acks = AckStats { last: Instant::now(), gap_max: Duration::ZERO, failures: Vec::new() };
         let acks = Arc::new(Mutex::new(acks));
         let keys = (0..).map(|number| format!("key-{number}"));
         let keys: Vec<_> = keys.filter(|key| shard_of_key(key.as_bytes(), 2) == shard).take(200).collect();
-        for own in keys.chunks(keys.len() / WRITERS) {
-            tokio::spawn(write(client.clone(), own.to_vec(), acks.clone()));
+        for writer_keys in keys.chunks(keys.len() / WRITERS) {
+            tokio::spawn(write_loop(client.clone(), writer_keys.to_vec(), acks.clone()));
         }
         Self { shard, acks }
     }
@@ -69,7 +69,7 @@ impl Writers {
     }
 }
 
-async fn write(client: Client, keys: Vec<String>, acks: Arc<Mutex<Acks>>) {
+async fn write_loop(client: Client, keys: Vec<String>, acks: Arc<Mutex<AckStats>>) {
     for key in keys.iter().cycle() {
         let written = client.put(key.clone(), vec![b'x'; 100]).await;
         let mut acks = acks.lock();
@@ -80,173 +80,187 @@ async fn write(client: Client, keys: Vec<String>, acks: Arc<Mutex<Acks>>) {
     }
 }
 
-impl Scene {
+impl Fixture {
     /// A message takes up to a millisecond, a sync so many.
-    async fn set(sync_ms: u64, settings: Settings) -> Self {
-        let mut plan = matrix::plan(Plan::draw(1, &Overrides { calm: true, ..Overrides::default() }));
+    async fn start(sync_ms: u64, settings: NodeSettings) -> Self {
+        let mut plan = fault_matrix::matrix_plan(SimPlan::from_seed(
+            1,
+            &Overrides { no_faults: true, ..Overrides::default() },
+        ));
         (plan.sync_ms, plan.controllers) = ((sync_ms, sync_ms), 3);
-        plan.settings = Settings { block_cache_bytes: 1 << 20, balance_leaders_after_ms: 0, ..settings };
+        plan.settings = NodeSettings { block_cache_bytes: 1 << 20, balance_leaders_after_ms: 0, ..settings };
         let world = World::new(plan, Arc::new(Trace::new(None).expect("no file")), PathBuf::from("/sim"));
         tokio::spawn(world.net.clone().keep_alive());
-        world.ids().into_iter().for_each(|id| world.start(id));
-        let client = run::birth(&world, &world.site(), 2).await.map_err(|failed| failed.what).expect("born");
+        world.host_ids().into_iter().for_each(|id| world.start(id));
+        let client = run::bootstrap(&world, &world.workload_context(), 2)
+            .await
+            .map_err(|failed| failed.message)
+            .expect("born");
         sleep(Duration::from_secs(8)).await;
-        let scene = Self { shards: [1, 2].map(|gid| Writers::start(&client, gid)), world, client };
+        let fixture = Self { shards: [1, 2].map(|gid| Writers::start(&client, gid)), world, client };
         sleep(Duration::from_secs(1)).await;
-        scene.gaps_ms();
-        scene
+        fixture.gaps_ms();
+        fixture
     }
 
     fn gaps_ms(&self) -> [u128; 2] {
         self.shards.each_ref().map(Writers::gap_ms)
     }
 
-    fn leader(&self, gid: u64) -> Option<MachineId> {
-        observe::leader(&observe::look(&self.world, false), gid).map(|(node, _)| node)
+    fn leader(&self, gid: u64) -> Option<HostId> {
+        observe::find_leader(&observe::poll_nodes(&self.world, false), gid).map(|(node, _)| node)
     }
 
     /// What group 2's leader says of itself.
-    fn target(&self) -> Option<ReplicaStatus> {
-        let report = self.world.machine(self.leader(2)?).ask(|node| node.report())?;
+    fn target_status(&self) -> Option<ReplicaStatus> {
+        let report = self.world.host(self.leader(2)?).with_node(|node| node.status())?;
         report.replicas.into_iter().find(|replica| replica.gid == 2)
     }
 
     /// Waits until group 2's leader tells of such a move.
-    async fn told(&self, what: &str, such: impl Fn(&MoveProgress) -> bool) -> MoveProgress {
-        until(what, || self.target()?.moves.into_iter().find(&such)).await
+    async fn wait_for_move(&self, message: &str, predicate: impl Fn(&MoveProgress) -> bool) -> MoveProgress {
+        wait_until(message, || self.target_status()?.moves.into_iter().find(&predicate)).await
     }
 
-    async fn order_move(&self) {
+    async fn start_move(&self) {
         self.client.admin().move_shard(self.shards[0].shard, GroupId(2)).await.expect("it is ordered");
     }
 
     /// Group 2's nodes and those of group 1 lose each other, and nobody else, when a move passes this step.
-    fn cut_at(&self, step: &'static str) {
-        let (net, done) = (self.world.net.clone(), Mutex::new(false));
-        self.world.faults.on_probe(move |mark| {
-            if mark == step && !std::mem::replace(&mut *done.lock(), true) {
-                for (one, other) in SOURCE.into_iter().flat_map(|one| TARGET.map(|other| (one, other))) {
-                    net.block(one, other);
-                    net.block(other, one);
+    fn partition_at(&self, step: &'static str) {
+        let (net, fired) = (self.world.net.clone(), Mutex::new(false));
+        self.world.failpoints.on_probe(move |probe| {
+            if probe == step && !std::mem::replace(&mut *fired.lock(), true) {
+                for (source, target) in
+                    SOURCE.into_iter().flat_map(|source| TARGET.map(|target| (source, target)))
+                {
+                    net.block(source, target);
+                    net.block(target, source);
                 }
             }
         });
     }
 
     /// Stops a node politely, starts it again, and waits for a while.
-    async fn restart(&self, node: MachineId) {
+    async fn restart(&self, node: HostId) {
         assert!(self.world.stop(node));
-        let is_down = || matches!(self.world.machine(node).state.lock().life, Life::Down);
-        until("it has stopped", || is_down().then_some(())).await;
+        let is_down = || matches!(self.world.host(node).state.lock().status, NodeStatus::Down);
+        wait_until("it has stopped", || is_down().then_some(())).await;
         self.world.start(node);
         sleep(Duration::from_secs(3)).await;
     }
 }
 
-async fn until<T>(what: &str, found: impl Fn() -> Option<T>) -> T {
-    let look = async {
+async fn wait_until<T>(message: &str, condition: impl Fn() -> Option<T>) -> T {
+    let poll = async {
         loop {
-            match found() {
+            match condition() {
                 Some(found) => return found,
                 None => sleep(Duration::from_millis(20)).await,
             }
         }
     };
-    timeout(PATIENCE, look).await.unwrap_or_else(|_| panic!("not in time: {what}"))
+    timeout(WAIT_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("not in time: {message}"))
 }
 
-fn small_pieces() -> Settings {
-    Settings { chunk_bytes: 4096, ..Settings::default() }
+fn small_chunks() -> NodeSettings {
+    NodeSettings { chunk_bytes: 4096, ..NodeSettings::default() }
 }
 
 #[tokio::test(start_paused = true)]
-async fn b15_a_move_pauses_its_shard_for_a_few_commits_and_no_other() {
-    let scene = Scene::set(1, small_pieces()).await;
-    scene.order_move().await;
-    scene.told("it has arrived", |one| one.step == "arrived").await;
+async fn move_briefly_pauses_only_the_moving_shard() {
+    let fixture = Fixture::start(1, small_chunks()).await;
+    fixture.start_move().await;
+    fixture.wait_for_move("it has arrived", |progress| progress.step == "arrived").await;
     sleep(Duration::from_secs(1)).await;
-    let [moving, other] = scene.gaps_ms();
+    let [moving, other] = fixture.gaps_ms();
     assert!(moving <= 50 && other <= 15, "gaps of {moving} ms, and {other} ms in the other shard");
 }
 
 #[tokio::test(start_paused = true)]
-async fn writers_that_come_one_by_one_share_entries() {
-    let scene = Scene::set(1, Settings::default()).await;
-    let applied = || scene.target().expect("somebody leads").applied;
+async fn staggered_writes_are_batched_into_shared_entries() {
+    let fixture = Fixture::start(1, NodeSettings::default()).await;
+    let applied = || fixture.target_status().expect("somebody leads").applied;
     let keys = (0..).map(|number| format!("single-{number}"));
-    let keys = keys.filter(|key| shard_of_key(key.as_bytes(), 2) == scene.shards[1].shard);
-    let (before, began, mut writes) = (applied(), Instant::now(), JoinSet::new());
+    let keys = keys.filter(|key| shard_of_key(key.as_bytes(), 2) == fixture.shards[1].shard);
+    let (before, started, mut writes) = (applied(), Instant::now(), JoinSet::new());
     for (number, key) in (0..3000).zip(keys) {
-        sleep_until(began + Duration::from_millis(number / 3)).await;
-        let (client, sent) = (scene.client.clone(), Instant::now());
+        sleep_until(started + Duration::from_millis(number / 3)).await;
+        let (client, sent) = (fixture.client.clone(), Instant::now());
         writes.spawn(async move { client.put(key, "x").await.map(|_| sent.elapsed()).expect("a write") });
     }
     let slowest = writes.join_all().await.into_iter().max().expect("there were some").as_millis();
     let entries = applied() - before;
     assert!(entries <= 400 && slowest <= 15, "{entries} entries in a second, and a write of {slowest} ms");
     sleep(Duration::from_secs(2)).await;
-    assert!(scene.gaps_ms()[1] <= 15, "the few that stay do not wait for those that have gone");
+    assert!(fixture.gaps_ms()[1] <= 15, "the few that stay do not wait for those that have gone");
 }
 
 #[tokio::test(start_paused = true)]
-async fn f6_groups_that_lose_each_other_in_a_copy_serve_on_and_go_on_from_there() {
-    let scene = Scene::set(1, small_pieces()).await;
-    scene.cut_at(probe::MOVE_MID_COPY);
-    scene.order_move().await;
-    let stuck = scene.told("it fails, and says so", |one| one.retries >= 2).await;
+async fn groups_partitioned_mid_move_keep_serving_and_resume() {
+    let fixture = Fixture::start(1, small_chunks()).await;
+    fixture.partition_at(probe::MOVE_MID_COPY);
+    fixture.start_move().await;
+    let stuck = fixture.wait_for_move("it fails, and says so", |progress| progress.retries >= 2).await;
     assert!(stuck.bytes > 0 && stuck.step == "rows" && stuck.last_error.contains("group 1"), "{stuck:?}");
-    let gaps = scene.gaps_ms();
+    let gaps = fixture.gaps_ms();
     assert!(gaps.iter().all(|gap| *gap <= 15), "gaps of {gaps:?} ms");
-    scene.world.net.heal_all();
-    scene.told("it has arrived", |one| one.step == "arrived").await;
-    let [moving, other] = scene.gaps_ms();
+    fixture.world.net.heal_all();
+    fixture.wait_for_move("it has arrived", |progress| progress.step == "arrived").await;
+    let [moving, other] = fixture.gaps_ms();
     assert!(moving <= 50 && other <= 15, "gaps of {moving} ms, and {other} ms in the other shard");
 }
 
 #[tokio::test(start_paused = true)]
-async fn f6_a_deletion_that_is_stuck_names_the_old_owner_and_the_reason() {
-    let scene = Scene::set(1, small_pieces()).await;
-    scene.cut_at(probe::MOVE_INSTALLED);
-    scene.order_move().await;
-    let stuck = scene.told("it fails, and says so", |one| one.step == "deleting").await;
-    assert!(stuck.from == 1 && !stuck.ended && stuck.last_error.contains("group 1"), "{stuck:?}");
-    let shards = scene.target().and_then(|target| target.group).expect("its shards").shards;
-    let owing: Vec<_> =
-        shards.into_iter().filter_map(|shard| shard.moving).map(|one| (one.peer, one.config)).collect();
-    assert_eq!(owing, [(1, stuck.config)]);
-    assert!(scene.gaps_ms().iter().all(|gap| *gap <= 50), "its new owner serves meanwhile");
-    scene.world.net.heal_all();
-    until("nothing is owed", || scene.target()?.moves.iter().all(|one| one.ended).then_some(())).await;
+async fn stuck_source_deletion_reports_source_and_error() {
+    let fixture = Fixture::start(1, small_chunks()).await;
+    fixture.partition_at(probe::MOVE_INSTALLED);
+    fixture.start_move().await;
+    let stuck = fixture.wait_for_move("it fails, and says so", |progress| progress.step == "deleting").await;
+    assert!(stuck.from == 1 && !stuck.finished && stuck.last_error.contains("group 1"), "{stuck:?}");
+    let shards = fixture.target_status().and_then(|target| target.group).expect("its shards").shards;
+    let pending_gc: Vec<_> = shards
+        .into_iter()
+        .filter_map(|shard| shard.moving)
+        .map(|progress| (progress.peer, progress.config))
+        .collect();
+    assert_eq!(pending_gc, [(1, stuck.config)]);
+    assert!(fixture.gaps_ms().iter().all(|gap| *gap <= 50), "its new owner serves meanwhile");
+    fixture.world.net.heal_all();
+    wait_until("nothing is owed", || {
+        fixture.target_status()?.moves.iter().all(|progress| progress.finished).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn f20_a_leader_that_leaves_is_missed_for_a_moment_and_one_that_is_killed_for_less_than_a_second() {
-    let scene = Scene::set(1, Settings::default()).await;
+async fn failover_takes_100ms_on_graceful_stop_and_under_1s_on_kill() {
+    let fixture = Fixture::start(1, NodeSettings::default()).await;
     for node in SOURCE {
-        scene.restart(scene.leader(1).unwrap_or(node)).await;
-        let [gap, _] = scene.gaps_ms();
+        fixture.restart(fixture.leader(1).unwrap_or(node)).await;
+        let [gap, _] = fixture.gaps_ms();
         assert!(gap <= 100, "a gap of {gap} ms in a restart");
     }
-    assert!(scene.world.crash(scene.leader(1).expect("somebody leads"), true));
+    assert!(fixture.world.crash(fixture.leader(1).expect("somebody leads"), true));
     sleep(Duration::from_secs(2)).await;
-    let [gap, _] = scene.gaps_ms();
+    let [gap, _] = fixture.gaps_ms();
     assert!(gap < 1000, "a gap of {gap} ms after a kill");
 }
 
 #[tokio::test(start_paused = true)]
-async fn f13_with_slow_syncs_nobody_is_elected_and_a_restart_fails_no_write() {
-    let scene = Scene::set(100, Settings::default()).await;
+async fn slow_fsync_causes_no_elections_or_failed_writes() {
+    let fixture = Fixture::start(100, NodeSettings::default()).await;
     let terms = || -> BTreeMap<u64, Option<u64>> {
-        let views = observe::look(&scene.world, false);
-        (0..=2).map(|gid| (gid, observe::leader(&views, gid).map(|(_, leader)| leader.term))).collect()
+        let views = observe::poll_nodes(&fixture.world, false);
+        (0..=2).map(|gid| (gid, observe::find_leader(&views, gid).map(|(_, leader)| leader.term))).collect()
     };
     let before = terms();
-    scene.order_move().await;
-    scene.told("it has arrived", |one| one.step == "arrived").await;
+    fixture.start_move().await;
+    fixture.wait_for_move("it has arrived", |progress| progress.step == "arrived").await;
     sleep(Duration::from_secs(60)).await;
     assert!(before.values().all(Option::is_some) && terms() == before, "{before:?}, then {:?}", terms());
-    scene.gaps_ms();
-    scene.restart(scene.leader(2).expect("somebody leads")).await;
-    let gaps = scene.gaps_ms();
+    fixture.gaps_ms();
+    fixture.restart(fixture.leader(2).expect("somebody leads")).await;
+    let gaps = fixture.gaps_ms();
     assert!(gaps.iter().all(|gap| *gap < 1000), "gaps of {gaps:?} ms");
 }

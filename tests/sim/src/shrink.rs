@@ -4,53 +4,67 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::plan::{Overrides, Plan};
-use crate::runner::{Child, Farm, Harvest, Summary};
+use crate::plan::{Overrides, SimPlan};
+use crate::runner::{RunnerResults, SeedProcess, SeedRunner, SeedSummary};
 use crate::tcp;
 
 /// How long the first failure of many seeds is made smaller.
-pub const AFTER_MANY: Duration = Duration::from_secs(60);
+pub const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// Tries to make the failure of a seed smaller; gives the smallest run that still fails the same way.
-pub fn shrink(child: &Child, seed: u64, overrides: &Overrides, failures: &Path) -> Option<Summary> {
-    smallest(child, child.run(seed, overrides, failures), overrides, failures, None)
+pub fn shrink(
+    child: &SeedProcess,
+    seed: u64,
+    overrides: &Overrides,
+    failures_dir: &Path,
+) -> Option<SeedSummary> {
+    minimize(child, child.run(seed, overrides, failures_dir), overrides, failures_dir, None)
 }
 
 /// The same for the first failure of many seeds, for so long at most. None: there is none, or it is as small as it gets.
-pub fn shrink_first(farm: &Farm, harvest: &Harvest, time: Duration) -> Option<Summary> {
-    let Farm { child, overrides, failures, .. } = farm;
-    let failed = harvest.failed.first().filter(|_| overrides.cell.is_none())?;
+pub fn shrink_first(
+    runner: &SeedRunner,
+    results: &RunnerResults,
+    time_limit: Duration,
+) -> Option<SeedSummary> {
+    let SeedRunner { child, overrides, failures_dir, .. } = runner;
+    let failed = results.failed.first().filter(|_| overrides.case.is_none())?;
     // Records are named by their seeds: that of the whole run stays.
-    let failures = failures.join("smaller");
-    smallest(child, failed.clone(), overrides, &failures, Some(Instant::now() + time))
+    let failures_dir = failures_dir.join("smaller");
+    minimize(child, failed.clone(), overrides, &failures_dir, Some(Instant::now() + time_limit))
 }
 
 /// A run that takes longer than there is time is cut short, and says nothing.
-fn smallest(
-    child: &Child,
-    failed: Summary,
+fn minimize(
+    child: &SeedProcess,
+    failed: SeedSummary,
     overrides: &Overrides,
-    failures: &Path,
-    until: Option<Instant>,
-) -> Option<Summary> {
+    failures_dir: &Path,
+    deadline: Option<Instant>,
+) -> Option<SeedSummary> {
     let (seed, mut best) = (failed.seed, failed);
     let run = |overrides: &Overrides| {
-        let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-        let patience = left.map_or(child.patience, |left| child.patience.min(left + Duration::from_secs(1)));
-        Child { patience, ..child.clone() }.run(seed, overrides, failures)
+        let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        let timeout = remaining
+            .map_or(child.timeout, |remaining| child.timeout.min(remaining + Duration::from_secs(1)));
+        SeedProcess { timeout, ..child.clone() }.run(seed, overrides, failures_dir)
     };
-    let wanted = best.kinds().into_iter().next()?;
-    crate::output::line(format_args!("{} fails by {wanted}: {}", best.again, first(&best, &wanted)));
+    let target_checker = best.failed_checkers().into_iter().next()?;
+    crate::output::line(format_args!(
+        "{} fails by {target_checker}: {}",
+        best.repro_command,
+        first_message(&best, &target_checker)
+    ));
     let mut smallest = overrides.clone();
     loop {
         let before = smallest.clone();
-        for candidate in smaller(seed, &smallest) {
+        for candidate in smaller_candidates(seed, &smallest) {
             let summary = run(&candidate);
-            if until.is_some_and(|until| Instant::now() >= until) {
+            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return Some(best);
             }
-            if summary.kinds().contains(&wanted) {
-                crate::output::line(format_args!("still fails: {}", summary.again));
+            if summary.failed_checkers().contains(&target_checker) {
+                crate::output::line(format_args!("still fails: {}", summary.repro_command));
                 (smallest, best) = (candidate, summary);
                 break;
             }
@@ -61,44 +75,45 @@ fn smallest(
     }
 }
 
-fn first<'a>(summary: &'a Summary, kind: &str) -> &'a str {
-    let found = summary.violations.iter().find(|(by, _)| by == kind);
-    found.map_or("", |(_, what)| what)
+fn first_message<'a>(summary: &'a SeedSummary, kind: &str) -> &'a str {
+    let candidates = summary.violations.iter().find(|(checker, _)| checker == kind);
+    candidates.map_or("", |(_, message)| message)
 }
 
 /// Runs that are a little smaller than this one, the largest steps first.
-fn smaller(seed: u64, now: &Overrides) -> Vec<Overrides> {
-    if now.wire {
-        return shorter(now.faults_ms.unwrap_or_else(|| tcp::faults_ms(seed)), now);
+fn smaller_candidates(seed: u64, current: &Overrides) -> Vec<Overrides> {
+    if current.tcp {
+        return shorter_candidates(current.faults_ms.unwrap_or_else(|| tcp::faults_ms(seed)), current);
     }
-    let plan = Plan::draw(seed, now);
-    let mut found = Vec::new();
+    let plan = SimPlan::from_seed(seed, current);
+    let mut candidates = Vec::new();
     if plan.migrates {
-        found.push(Overrides { migrates: Some(false), ..now.clone() });
+        candidates.push(Overrides { migrates: Some(false), ..current.clone() });
     }
     if plan.restores {
-        found.push(Overrides { restores: Some(false), ..now.clone() });
+        candidates.push(Overrides { restores: Some(false), ..current.clone() });
     }
-    found.extend(shorter(u64::try_from(plan.faults_for.as_millis()).unwrap_or(0), now));
+    candidates
+        .extend(shorter_candidates(u64::try_from(plan.fault_duration.as_millis()).unwrap_or(0), current));
     for class in &plan.classes {
-        let mut without = now.without.clone();
+        let mut without = current.without.clone();
         without.push(*class);
-        found.push(Overrides { without, ..now.clone() });
+        candidates.push(Overrides { without, ..current.clone() });
     }
     if plan.admins > 0 {
-        found.push(Overrides { admins: Some(plan.admins - 1), ..now.clone() });
+        candidates.push(Overrides { admins: Some(plan.admins - 1), ..current.clone() });
     }
     if plan.clients > 1 {
-        found.push(Overrides { clients: Some(plan.clients / 2), ..now.clone() });
-        found.push(Overrides { clients: Some(plan.clients - 1), ..now.clone() });
+        candidates.push(Overrides { clients: Some(plan.clients / 2), ..current.clone() });
+        candidates.push(Overrides { clients: Some(plan.clients - 1), ..current.clone() });
     }
-    found
+    candidates
 }
 
 /// The same with faults for half of this time, and for three quarters.
-fn shorter(faults_ms: u64, now: &Overrides) -> Vec<Overrides> {
+fn shorter_candidates(faults_ms: u64, current: &Overrides) -> Vec<Overrides> {
     let times = [faults_ms / 2, faults_ms * 3 / 4].into_iter().filter(|faults_ms| *faults_ms >= 1_000);
-    times.map(|faults_ms| Overrides { faults_ms: Some(faults_ms), ..now.clone() }).collect()
+    times.map(|faults_ms| Overrides { faults_ms: Some(faults_ms), ..current.clone() }).collect()
 }
 
 #[cfg(test)]
@@ -106,30 +121,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_step_is_a_smaller_run() {
+    fn every_candidate_is_smaller() {
         let overrides = Overrides::default();
-        let size = |plan: &Plan| {
-            let besides = usize::from(plan.migrates) + usize::from(plan.restores);
-            besides + plan.faults_for.as_millis() as usize + plan.classes.len() + plan.admins + plan.clients
+        let size = |plan: &SimPlan| {
+            let extra_phases = usize::from(plan.migrates) + usize::from(plan.restores);
+            extra_phases
+                + plan.fault_duration.as_millis() as usize
+                + plan.classes.len()
+                + plan.admins
+                + plan.clients
         };
         for seed in 0..50 {
-            let plan = Plan::draw(seed, &overrides);
-            for step in smaller(seed, &overrides) {
-                let less = Plan::draw(seed, &step);
-                assert!(size(&less) < size(&plan), "seed {seed}{}", step.words());
+            let plan = SimPlan::from_seed(seed, &overrides);
+            for step in smaller_candidates(seed, &overrides) {
+                let shrunk = SimPlan::from_seed(seed, &step);
+                assert!(size(&shrunk) < size(&plan), "seed {seed}{}", step.to_flags());
             }
         }
     }
 
     #[test]
-    fn on_the_wire_each_step_has_faults_for_a_shorter_time() {
-        let mut now = Overrides { wire: true, ..Overrides::default() };
+    fn tcp_candidates_shorten_fault_duration() {
+        let mut current = Overrides { tcp: true, ..Overrides::default() };
         let mut times = vec![tcp::faults_ms(1)];
-        while let Some(step) = smaller(1, &now).into_iter().next() {
+        while let Some(step) = smaller_candidates(1, &current).into_iter().next() {
             times.push(step.faults_ms.expect("a time"));
-            now = step;
+            current = step;
         }
         assert!(times.len() > 2 && times.is_sorted_by(|before, after| after < before), "{times:?}");
-        assert!(now.words().starts_with(" --wire --faults-ms 1"), "{}", now.words());
+        assert!(current.to_flags().starts_with(" --wire --faults-ms 1"), "{}", current.to_flags());
     }
 }

@@ -14,10 +14,10 @@ use xxhash_rust::xxh3::Xxh3Default;
 /// What happened so far, as a hash.
 pub struct Trace {
     started: Instant,
-    state: Mutex<State>,
+    state: Mutex<TraceState>,
 }
 
-struct State {
+struct TraceState {
     hash: Xxh3Default,
     lines: u64,
     file: Option<BufWriter<File>>,
@@ -27,7 +27,7 @@ impl Trace {
     /// Nothing yet; with `file`, the lines are kept there.
     pub fn new(file: Option<&Path>) -> std::io::Result<Self> {
         let file = file.map(File::create).transpose()?.map(BufWriter::new);
-        let state = State { hash: Xxh3Default::new(), lines: 0, file };
+        let state = TraceState { hash: Xxh3Default::new(), lines: 0, file };
         Ok(Self { started: Instant::now(), state: Mutex::new(state) })
     }
 
@@ -42,14 +42,14 @@ impl Trace {
     }
 
     /// Something happened now. It is put into words only for the file: that would take longer than most of what happens.
-    pub fn note(&self, what: &(impl Hash + Debug)) {
+    pub fn record(&self, event: &(impl Hash + Debug)) {
         let at = self.now_ns();
         let mut state = self.state.lock();
         let state = &mut *state;
         state.lines += 1;
-        (at, what).hash(&mut state.hash);
+        (at, event).hash(&mut state.hash);
         if let Some(file) = &mut state.file {
-            let _ = writeln!(file, "{at} {what:?}");
+            let _ = writeln!(file, "{at} {event:?}");
         }
     }
 

@@ -5,33 +5,33 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use flotilla_checker::history::{Event, Fault, Line, View, Violation};
+use flotilla_checker::history::{Event, Fault, HistoryLine, NodeView, Violation};
 use flotilla_checker::invariants::Invariants;
 use flotilla_client::ClientOptions;
 use flotilla_env::failpoints::{Failpoints, failpoint};
 use flotilla_env::{Environment, Spawner};
 use flotilla_node::error_chain;
 use flotilla_node::{Node, NodeError, NodeOptions};
-use flotilla_raft_store::Writer;
+use flotilla_raft_store::LogWriterMode;
 use flotilla_types::{ClusterId, NodeId};
-use flotilla_workload::{Memory, Sink as _, Site, Stopwatch};
+use flotilla_workload::{HistorySink as _, MemorySink, Stopwatch, WorkloadContext};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::SimClock;
-use crate::counts::named;
-use crate::drive::Drive;
-use crate::host::{Alive, Life, Machine};
-use crate::migration_workload::Carried;
-use crate::net::{CLIENTS, MachineId, Port, SimNet, address};
-use crate::plan::{Class, Plan};
-use crate::reset::Anew;
-use crate::store::SimStore;
+use crate::counters::with_aliases;
+use crate::host::{Host, NodeIncarnation, NodeStatus};
+use crate::host_disk::HostDisk;
+use crate::migration_workload::StartedMigration;
+use crate::net::{FIRST_CLIENT_HOST, HostId, HostNetwork, SimNet, address};
+use crate::objstore::SimObjectStore;
+use crate::plan::{FaultClass, SimPlan};
+use crate::reset::ClusterReset;
 use crate::trace::Trace;
 use flotilla_env::Rng;
 
 /// How many looks in a row an operator finds a node unwell before restarting it.
-const UNWELL: u32 = 6;
+const UNHEALTHY_POLLS_MAX: u32 = 6;
 
 /// The cluster's name.
 pub const CLUSTER: ClusterId = ClusterId(0x51);
@@ -39,145 +39,160 @@ pub const CLUSTER: ClusterId = ClusterId(0x51);
 /// The world of one run.
 pub struct World {
     /// What was drawn.
-    pub plan: Plan,
+    pub plan: SimPlan,
     /// Its randomness.
     pub rng: Rng,
     /// Its network.
     pub net: Arc<SimNet>,
     /// Its object store.
-    pub store: Arc<SimStore>,
+    pub store: Arc<SimObjectStore>,
     /// The migrations that were asked for.
-    pub carried: Mutex<Vec<Carried>>,
+    pub migrations: Mutex<Vec<StartedMigration>>,
     /// What happened, as a hash.
     pub trace: Arc<Trace>,
     /// The record.
-    pub record: Arc<Memory>,
+    pub history: Arc<MemorySink>,
     /// The record's clock.
     pub stopwatch: Stopwatch,
     /// Fault sites and marks, shared by all nodes.
-    pub faults: Failpoints,
-    machines: BTreeMap<MachineId, Machine>,
-    looks: AtomicU64,
+    pub failpoints: Failpoints,
+    hosts: BTreeMap<HostId, Host>,
+    polls: AtomicU64,
     counts: Mutex<BTreeMap<String, u64>>,
     invariants: Mutex<Invariants>,
-    anew: Mutex<Option<Anew>>,
+    reset: Mutex<Option<ClusterReset>>,
 }
 
 impl World {
     /// A world in which nothing runs yet.
-    pub fn new(plan: Plan, trace: Arc<Trace>, dir: PathBuf) -> Arc<Self> {
+    pub fn new(plan: SimPlan, trace: Arc<Trace>, dir: PathBuf) -> Arc<Self> {
         let rng = Rng::new(plan.seed).fork("world", 0);
         let net = SimNet::new(rng.fork("net", 0), trace.clone());
-        let faults = match plan.classes.contains(&Class::Sites) {
+        let failpoints = match plan.classes.contains(&FaultClass::Failpoints) {
             true => Failpoints::seeded(plan.seed),
-            false => Failpoints::counting(),
+            false => Failpoints::probes_only(),
         };
         if plan.small_parts {
-            faults.favour(failpoint::TINY_PARTS);
+            failpoints.force(failpoint::TINY_PARTS);
         }
-        plan.favoured.iter().for_each(|site| faults.favour(site));
-        let machine = |id| {
-            let drive = Drive::new(dir.join(format!("n{id}")), rng.fork("disk", id), &plan);
-            (id, Machine::new(Arc::new(SimClock::draw(&plan, &rng, &trace, id)), drive))
+        plan.forced_failpoints.iter().for_each(|name| failpoints.force(name));
+        let host = |id| {
+            let disk = HostDisk::new(dir.join(format!("n{id}")), rng.fork("disk", id), &plan);
+            (id, Host::new(Arc::new(SimClock::random(&plan, &rng, &trace, id)), disk))
         };
-        let machines = (1..=plan.nodes).map(machine).collect();
+        let hosts = (1..=plan.nodes).map(host).collect();
         Arc::new(Self {
-            store: SimStore::new(rng.fork("store", 0), trace.clone()),
-            carried: Mutex::default(),
+            store: SimObjectStore::new(rng.fork("store", 0), trace.clone()),
+            migrations: Mutex::default(),
             rng,
             net,
-            record: Arc::default(),
+            history: Arc::default(),
             stopwatch: Stopwatch::start(),
-            faults,
-            machines,
-            looks: AtomicU64::new(0),
+            failpoints,
+            hosts,
+            polls: AtomicU64::new(0),
             counts: Mutex::default(),
             invariants: Mutex::default(),
-            anew: Mutex::default(),
+            reset: Mutex::default(),
             trace,
             plan,
         })
     }
 
     /// One machine.
-    pub fn machine(&self, id: MachineId) -> &Machine {
-        &self.machines[&id]
+    pub fn host(&self, id: HostId) -> &Host {
+        &self.hosts[&id]
     }
 
     /// Every machine.
-    pub fn machines(&self) -> impl Iterator<Item = (MachineId, &Machine)> {
-        self.machines.iter().map(|(id, machine)| (*id, machine))
+    pub fn hosts(&self) -> impl Iterator<Item = (HostId, &Host)> {
+        self.hosts.iter().map(|(id, host)| (*id, host))
     }
 
     /// Every machine's id.
-    pub fn ids(&self) -> Vec<MachineId> {
-        self.machines.keys().copied().collect()
+    pub fn host_ids(&self) -> Vec<HostId> {
+        self.hosts.keys().copied().collect()
     }
 
     /// Where clients find the cluster.
-    pub fn site(self: &Arc<Self>) -> Site {
-        let endpoints: Vec<String> = self.machines.keys().map(|id| address(*id)).collect();
+    pub fn workload_context(self: &Arc<Self>) -> WorkloadContext {
+        let endpoints: Vec<String> = self.hosts.keys().map(|id| address(*id)).collect();
         let world = self.clone();
-        let worlds = move |number: u64| world.client_world(number);
-        Site::new(ClientOptions::new(endpoints), worlds, self.stopwatch.clone(), self.record.clone())
+        let env_factory = move |number: u64| world.client_env(number);
+        WorkloadContext::new(
+            ClientOptions::new(endpoints),
+            env_factory,
+            self.stopwatch.clone(),
+            self.history.clone(),
+        )
     }
 
     /// The environment of a client. Its clock is a little off, like anybody's.
-    pub fn client_world(&self, number: u64) -> Environment {
+    pub fn client_env(&self, number: u64) -> Environment {
         let rng = self.rng.fork("client", number);
         let offset = i64::try_from(rng.range(0, 200)).unwrap_or(0) - 100;
         // One client of the library after the other may have the same number; each is a session of its own.
-        let again = self.trace.now_ns();
+        let now_ns = self.trace.now_ns();
         Environment {
             clock: Arc::new(SimClock::new(self.trace.started(), offset, 0)),
-            random: Arc::new(self.rng.fork("client session", number).fork("at", again)),
-            network: Arc::new(Port::new(self.net.clone(), CLIENTS + number, CancellationToken::new())),
+            random: Arc::new(self.rng.fork("client session", number).fork("at", now_ns)),
+            network: Arc::new(HostNetwork::new(
+                self.net.clone(),
+                FIRST_CLIENT_HOST + number,
+                CancellationToken::new(),
+            )),
             spawner: Spawner::default(),
             faults: Failpoints::none(),
         }
     }
 
     /// Starts a machine's node, in the background.
-    pub fn start(self: &Arc<Self>, id: MachineId) {
-        let machine = self.machine(id);
-        let (life, alive) = {
-            let mut state = machine.state.lock();
-            if !matches!(state.life, Life::Down) {
+    pub fn start(self: &Arc<Self>, id: HostId) {
+        let host = self.host(id);
+        let (incarnation, handle) = {
+            let mut state = host.state.lock();
+            if !matches!(state.status, NodeStatus::Down) {
                 return;
             }
-            state.lives += 1;
-            let alive = self.alive(id, state.lives, &machine.clock);
-            state.life = Life::Starting(alive.clone());
-            (state.lives, alive)
+            state.incarnation += 1;
+            let handle = self.new_incarnation(id, state.incarnation, &host.clock);
+            state.status = NodeStatus::Starting(handle.clone());
+            (state.incarnation, handle)
         };
-        self.invariants.lock().restarted(id);
-        self.event("started", Some(id), &format!("life {life}"));
-        let (options, disk) = (self.options(id, life), machine.drive.open());
+        self.invariants.lock().on_restart(id);
+        self.record_event("started", Some(id), &format!("life {incarnation}"));
+        let (options, disk) = (self.node_options(id, incarnation), host.disk.open());
         let world = self.clone();
-        machine.process.spawn(async move {
-            let started = Node::start_on(options, alive.env.clone(), disk, Writer::Task).await;
-            world.started(id, life, alive, started);
+        host.process.spawn(async move {
+            let started = Node::start_on(options, handle.env.clone(), disk, LogWriterMode::Task).await;
+            world.on_started(id, incarnation, handle, started);
         });
     }
 
-    fn started(&self, id: MachineId, life: u64, alive: Alive, started: Result<Node, NodeError>) {
-        let mut state = self.machine(id).state.lock();
-        let current = state.lives == life && matches!(state.life, Life::Starting(_));
+    fn on_started(
+        &self,
+        id: HostId,
+        incarnation: u64,
+        handle: NodeIncarnation,
+        started: Result<Node, NodeError>,
+    ) {
+        let mut state = self.host(id).state.lock();
+        let is_current = state.incarnation == incarnation && matches!(state.status, NodeStatus::Starting(_));
         match started {
-            Ok(node) if current => {
-                (state.life, state.failures) = (Life::Up(Box::new(node), alive), 0);
+            Ok(node) if is_current => {
+                (state.status, state.start_failures) = (NodeStatus::Up(Box::new(node), handle), 0);
             }
             Ok(node) => {
                 drop(state);
-                bury(node);
+                spawn_crash(node);
             }
-            Err(error) if current => {
-                (state.life, state.failures) = (Life::Down, state.failures + 1);
+            Err(error) if is_current => {
+                (state.status, state.start_failures) = (NodeStatus::Down, state.start_failures + 1);
                 drop(state);
                 self.net.fence(id, true);
-                alive.token.cancel();
-                self.machine(id).drive.cut(false);
-                self.event("start_failed", Some(id), &error_chain(&error));
+                handle.token.cancel();
+                self.host(id).disk.crash(false);
+                self.record_event("start_failed", Some(id), &error_chain(&error));
             }
             Err(_) => {}
         }
@@ -185,190 +200,195 @@ impl World {
 
     /// Ends a machine's life without a word: like a killed process (its peers' connections break, the operating system keeps
     /// what was written) or a lost power supply (they fall silent, and what was not synced is gone).
-    pub fn crash(&self, id: MachineId, killed: bool) -> bool {
-        let machine = self.machine(id);
-        let life = std::mem::replace(&mut machine.state.lock().life, Life::Down);
-        let alive = match &life {
-            Life::Down => return false,
-            Life::Starting(alive) | Life::Stopping(alive) | Life::Up(_, alive) => alive.clone(),
+    pub fn crash(&self, id: HostId, killed: bool) -> bool {
+        let host = self.host(id);
+        let status = std::mem::replace(&mut host.state.lock().status, NodeStatus::Down);
+        let handle = match &status {
+            NodeStatus::Down => return false,
+            NodeStatus::Starting(handle) | NodeStatus::Stopping(handle) | NodeStatus::Up(_, handle) => {
+                handle.clone()
+            }
         };
         // Also a paused process can be killed, and the next one is not paused.
         self.pause(id, false);
         self.net.fence(id, killed);
-        alive.token.cancel();
-        machine.drive.cut(!killed);
-        if let Life::Up(node, _) = life {
-            bury(*node);
+        handle.token.cancel();
+        host.disk.crash(!killed);
+        if let NodeStatus::Up(node, _) = status {
+            spawn_crash(*node);
         }
-        self.event("crashed", Some(id), if killed { "killed" } else { "lost power" });
+        self.record_event("crashed", Some(id), if killed { "killed" } else { "lost power" });
         true
     }
 
     /// Ends a machine's life politely, in the background.
-    pub fn stop(self: &Arc<Self>, id: MachineId) -> bool {
-        let machine = self.machine(id);
-        let (node, alive, life) = {
-            let mut state = machine.state.lock();
-            match std::mem::replace(&mut state.life, Life::Down) {
-                Life::Up(node, alive) => {
-                    state.life = Life::Stopping(alive.clone());
-                    (node, alive, state.lives)
+    pub fn stop(self: &Arc<Self>, id: HostId) -> bool {
+        let host = self.host(id);
+        let (node, handle, incarnation) = {
+            let mut state = host.state.lock();
+            match std::mem::replace(&mut state.status, NodeStatus::Down) {
+                NodeStatus::Up(node, handle) => {
+                    state.status = NodeStatus::Stopping(handle.clone());
+                    (node, handle, state.incarnation)
                 }
                 other => {
-                    state.life = other;
+                    state.status = other;
                     return false;
                 }
             }
         };
-        self.event("stopping", Some(id), "");
+        self.record_event("stopping", Some(id), "");
         let world = self.clone();
-        machine.process.spawn(async move {
+        host.process.spawn(async move {
             node.stop().await;
-            let machine = world.machine(id);
+            let host = world.host(id);
             let ended = {
-                let mut state = machine.state.lock();
-                let current = state.lives == life && matches!(state.life, Life::Stopping(_));
-                if current {
-                    state.life = Life::Down;
+                let mut state = host.state.lock();
+                let is_current =
+                    state.incarnation == incarnation && matches!(state.status, NodeStatus::Stopping(_));
+                if is_current {
+                    state.status = NodeStatus::Down;
                 }
-                current
+                is_current
             };
             if ended {
                 world.net.fence(id, true);
-                alive.token.cancel();
-                machine.drive.cut(false);
-                world.event("stopped", Some(id), "");
+                handle.token.cancel();
+                host.disk.crash(false);
+                world.record_event("stopped", Some(id), "");
             }
         });
         true
     }
 
     /// Stops a machine's node as SIGSTOP does, or lets it go on: none of its tasks runs, and messages from and to it wait.
-    pub fn pause(&self, id: MachineId, paused: bool) {
+    pub fn pause(&self, id: HostId, paused: bool) {
         self.net.pause(id, paused);
-        self.machine(id).process.pause(paused);
+        self.host(id).process.set_paused(paused);
     }
 
     /// Trouble for a machine's disk: its class and what it is.
-    pub fn spoil_disk(&self, id: MachineId, rng: &Rng) -> (&'static str, String) {
-        self.machine(id).drive.spoil(rng)
+    pub fn inject_disk_fault(&self, id: HostId, rng: &Rng) -> (&'static str, String) {
+        self.host(id).disk.inject_fault(rng)
     }
 
     /// A machine's disk works again.
-    pub fn mend_disk(&self, id: MachineId) {
-        self.machine(id).drive.mend();
+    pub fn heal_disk(&self, id: HostId) {
+        self.host(id).disk.heal();
     }
 
     /// Everything on the disk of a machine that is down is gone.
-    pub fn wipe_disk(&self, id: MachineId) -> String {
-        self.machine(id).drive.wipe()
+    pub fn wipe_disk(&self, id: HostId) -> String {
+        self.host(id).disk.wipe()
     }
 
     /// Something on the disk of a machine that is down rots.
-    pub fn rot_disk(&self, id: MachineId, rng: &Rng) -> String {
-        self.machine(id).drive.rot(rng)
+    pub fn corrupt_disk(&self, id: HostId, rng: &Rng) -> String {
+        self.host(id).disk.corrupt(rng)
     }
 
     /// What somebody who looks after the cluster does: starts again what gave up, and replaces a disk that a node cannot start
     /// from if it is the one that may be lost.
-    pub fn care(self: &Arc<Self>, id: MachineId) {
-        let machine = self.machine(id);
-        if let Some(why) = machine.gave_up() {
-            let why = why.err().map(|error| error_chain(&error)).unwrap_or_default();
-            self.event("gave_up", Some(id), &why);
+    pub fn supervise(self: &Arc<Self>, id: HostId) {
+        let host = self.host(id);
+        if let Some(reason) = host.exit_result() {
+            let reason = reason.err().map(|error| error_chain(&error)).unwrap_or_default();
+            self.record_event("gave_up", Some(id), &reason);
             self.crash(id, true);
-            machine.state.lock().failures += 1;
-            if why.contains("corrupt") && self.may_lose_disk(id) {
+            host.state.lock().start_failures += 1;
+            if reason.contains("corrupt") && self.can_lose_disk(id) {
                 self.replace_disk(id);
             }
         }
-        if machine.unwell(self.may_lose_disk(id)) >= UNWELL {
-            self.treat(id);
+        if host.poll_unhealthy(self.can_lose_disk(id)) >= UNHEALTHY_POLLS_MAX {
+            self.restart_unhealthy(id);
             return;
         }
         let (down, failures) = {
-            let state = machine.state.lock();
-            (matches!(state.life, Life::Down), state.failures)
+            let state = host.state.lock();
+            (matches!(state.status, NodeStatus::Down), state.start_failures)
         };
         if !down || failures == 0 {
             return;
         }
-        if failures >= 2 && self.may_lose_disk(id) {
+        if failures >= 2 && self.can_lose_disk(id) {
             self.replace_disk(id);
         }
         self.start(id);
     }
 
     /// A replica has stopped and its node goes on: restarting the node helps unless what it has is corrupt.
-    fn treat(self: &Arc<Self>, id: MachineId) {
-        let problems = self.machine(id).problems(self.may_lose_disk(id));
-        self.event("restarted_by_operator", Some(id), &problems);
+    fn restart_unhealthy(self: &Arc<Self>, id: HostId) {
+        let problems = self.host(id).problems(self.can_lose_disk(id));
+        self.record_event("restarted_by_operator", Some(id), &problems);
         self.crash(id, true);
-        if problems.contains("corrupt") && self.may_lose_disk(id) {
+        if problems.contains("corrupt") && self.can_lose_disk(id) {
             self.replace_disk(id);
         }
         self.start(id);
     }
 
     /// Whether this is the machine whose disk may be lost, in a run in which disks are lost.
-    fn may_lose_disk(&self, id: MachineId) -> bool {
-        let damages = [Class::Rot, Class::Wipe].iter().any(|class| self.plan.classes.contains(class));
-        damages && id == self.plan.weakest
+    fn can_lose_disk(&self, id: HostId) -> bool {
+        let has_disk_loss =
+            [FaultClass::Corruption, FaultClass::Wipe].iter().any(|class| self.plan.classes.contains(class));
+        has_disk_loss && id == self.plan.disk_loss_host
     }
 
-    fn replace_disk(&self, id: MachineId) {
-        let how = self.machine(id).drive.wipe();
-        self.event("disk_replaced", Some(id), &how);
+    fn replace_disk(&self, id: HostId) {
+        let detail = self.host(id).disk.wipe();
+        self.record_event("disk_replaced", Some(id), &detail);
     }
 
-    fn alive(&self, id: MachineId, life: u64, clock: &Arc<SimClock>) -> Alive {
+    fn new_incarnation(&self, id: HostId, incarnation: u64, clock: &Arc<SimClock>) -> NodeIncarnation {
         let token = CancellationToken::new();
-        let stores = self.store.door(id, token.clone());
+        let stores = self.store.connect(id, token.clone());
         let env = Environment {
             clock: clock.clone(),
-            random: Arc::new(self.rng.fork("node", id).fork("life", life)),
-            network: Arc::new(Port::new(self.net.clone(), id, token.clone()).with_stores(stores)),
+            random: Arc::new(self.rng.fork("node", id).fork("life", incarnation)),
+            network: Arc::new(HostNetwork::new(self.net.clone(), id, token.clone()).with_stores(stores)),
             spawner: Spawner::default(),
-            faults: self.faults.clone(),
+            faults: self.failpoints.clone(),
         };
-        Alive { token, env }
+        NodeIncarnation { token, env }
     }
 
     /// Everything is lost, and the machines are bare: what is started now is another cluster, with as many shards as this.
-    pub fn begin_anew(&self, shards: u32) {
-        for (id, machine) in self.machines() {
+    pub fn reset_cluster(&self, shards: u32) {
+        for (id, host) in self.hosts() {
             self.crash(id, true);
-            machine.drive.wipe();
+            host.disk.wipe();
         }
-        let lives = self.machines().map(|(id, machine)| (id, machine.state.lock().lives)).collect();
-        *self.anew.lock() = Some(Anew { cluster: ClusterId(CLUSTER.0 + 1), shards, lives });
+        let incarnations = self.hosts().map(|(id, host)| (id, host.state.lock().incarnation)).collect();
+        *self.reset.lock() =
+            Some(ClusterReset { cluster: ClusterId(CLUSTER.0 + 1), shards, last_incarnations: incarnations });
         *self.invariants.lock() = Invariants::default();
-        self.event("begun_anew", None, &format!("{shards} shards"));
+        self.record_event("begun_anew", None, &format!("{shards} shards"));
     }
 
     /// How many shards the cluster has.
     pub fn shards(&self) -> u32 {
-        self.anew.lock().as_ref().map_or(self.plan.shards, |anew| anew.shards)
+        self.reset.lock().as_ref().map_or(self.plan.shards, |reset| reset.shards)
     }
 
     /// Whether this is the cluster that a dump is restored into.
-    pub fn is_anew(&self) -> bool {
-        self.anew.lock().is_some()
+    pub fn was_reset(&self) -> bool {
+        self.reset.lock().is_some()
     }
 
-    fn options(&self, id: MachineId, life: u64) -> NodeOptions {
+    fn node_options(&self, id: HostId, incarnation: u64) -> NodeOptions {
         let controllers = 1..=self.plan.controllers;
-        let anew = self.anew.lock().clone();
-        let before = anew.as_ref().and_then(|anew| anew.lives.get(&id)).copied().unwrap_or(0);
+        let reset = self.reset.lock().clone();
+        let before = reset.as_ref().and_then(|reset| reset.last_incarnations.get(&id)).copied().unwrap_or(0);
         NodeOptions {
             node: NodeId(id),
-            cluster: anew.map_or(CLUSTER, |anew| anew.cluster),
-            dir: self.machine(id).drive.dir().to_owned(),
+            cluster: reset.map_or(CLUSTER, |reset| reset.cluster),
+            dir: self.host(id).disk.dir().to_owned(),
             listen: address(id).parse().expect("addresses of nodes are made well"),
             advertise: None,
             http: None,
             controllers: controllers.clone().map(|node| (NodeId(node), address(node))).collect(),
-            bootstrap: life == before + 1 && controllers.contains(&id),
+            bootstrap: incarnation == before + 1 && controllers.contains(&id),
             shards: self.shards(),
             zone: String::new(),
             settings: self.plan.settings.clone(),
@@ -376,42 +396,47 @@ impl World {
     }
 
     /// Writes an event down.
-    pub fn event(&self, name: &str, node: Option<u64>, detail: &str) {
+    pub fn record_event(&self, name: &str, node: Option<u64>, detail: &str) {
         self.count(&format!("event_{name}"), 1);
         let at_ns = self.stopwatch.now_ns();
-        self.trace.note(&("event", name, node, detail));
+        self.trace.record(&("event", name, node, detail));
         let (name, detail) = (name.to_owned(), detail.to_owned());
-        self.record.put(Line::Event(Event { at_ns, name, node, gid: None, shard: None, detail }));
+        self.history.put(HistoryLine::Event(Event { at_ns, name, node, gid: None, shard: None, detail }));
     }
 
     /// Writes a fault down.
-    pub fn fault(&self, fault: Fault) {
+    pub fn record_fault(&self, fault: Fault) {
         self.count(&format!("fault_{}", fault.kind), 1);
-        self.trace.note(&("fault", &fault.kind, &fault.nodes, &fault.detail));
-        self.record.put(Line::Fault(fault));
+        self.trace.record(&("fault", &fault.kind, &fault.nodes, &fault.detail));
+        self.history.put(HistoryLine::Fault(fault));
     }
 
     /// Something is wrong.
-    pub fn violation(&self, by: &str, what: String) {
-        self.report(Violation { at_ns: self.stopwatch.now_ns(), by: by.to_owned(), what, key: None });
+    pub fn record_violation(&self, checker: &str, message: String) {
+        self.report_violation(Violation {
+            at_ns: self.stopwatch.now_ns(),
+            check: checker.to_owned(),
+            message,
+            key: None,
+        });
     }
 
     /// Something is wrong, as a checker says it.
-    pub fn report(&self, violation: Violation) {
-        self.trace.note(&("violation", &violation.by, &violation.what));
-        self.record.put(Line::Violation(violation));
+    pub fn report_violation(&self, violation: Violation) {
+        self.trace.record(&("violation", &violation.check, &violation.message));
+        self.history.put(HistoryLine::Violation(violation));
     }
 
     /// Judges what a node says of itself.
-    pub fn judge_view(&self, view: &View) {
-        self.looks.fetch_add(1, Ordering::Relaxed);
-        let found = self.invariants.lock().see(view);
-        found.into_iter().for_each(|violation| self.report(violation));
+    pub fn check_view(&self, view: &NodeView) {
+        self.polls.fetch_add(1, Ordering::Relaxed);
+        let found = self.invariants.lock().observe(view);
+        found.into_iter().for_each(|violation| self.report_violation(violation));
     }
 
     /// Adds to a count of the run.
-    pub fn count(&self, name: &str, by: u64) {
-        *self.counts.lock().entry(name.to_owned()).or_default() += by;
+    pub fn count(&self, name: &str, amount: u64) {
+        *self.counts.lock().entry(name.to_owned()).or_default() += amount;
     }
 
     /// How often what happened, all together.
@@ -422,20 +447,20 @@ impl World {
         };
         add("net_", self.net.counts());
         add("", self.store.counts());
-        add("site_", self.faults.fired());
-        add("", self.faults.probes());
-        let torn = self.machines.values().map(|machine| machine.drive.counts().torn).sum();
+        add("site_", self.failpoints.fired());
+        add("", self.failpoints.probes());
+        let torn = self.hosts.values().map(|host| host.disk.stats().torn_writes).sum();
         counts.insert("torn_changes".to_owned(), torn);
-        named(counts)
+        with_aliases(counts)
     }
 
     /// How many looks at nodes were judged.
-    pub fn looks(&self) -> u64 {
-        self.looks.load(Ordering::Relaxed)
+    pub fn polls(&self) -> u64 {
+        self.polls.load(Ordering::Relaxed)
     }
 }
 
 /// Lets go of a node whose life is over: its tasks end, nothing of it acts any more.
-fn bury(node: Node) {
+fn spawn_crash(node: Node) {
     tokio::spawn(node.crash());
 }

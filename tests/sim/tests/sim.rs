@@ -8,91 +8,98 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use flotilla_sim::plan::{Class, Overrides};
-use flotilla_sim::runner::{self, Child, Farm, MARK, Summary};
-use flotilla_sim::{matrix, shrink};
+use flotilla_sim::plan::{FaultClass, Overrides};
+use flotilla_sim::runner::{self, SUMMARY_PREFIX, SeedProcess, SeedRunner, SeedSummary};
+use flotilla_sim::{fault_matrix, shrink};
 
 /// How long fresh seeds are run if nobody says otherwise.
-const SECONDS: u64 = 150;
+const DEFAULT_RUN_SECONDS: u64 = 150;
 /// How many seeds run on the wire, and how long further ones are begun.
-const ON_THE_WIRE: (u64, Duration) = (10, Duration::from_secs(20));
+const TCP_BUDGET: (u64, Duration) = (10, Duration::from_secs(20));
 /// How long seeds are begun on RocksDB: some three to a dozen.
-const ON_ROCKS: Duration = Duration::from_secs(12);
+const ROCKSDB_BUDGET: Duration = Duration::from_secs(12);
 /// How many of the newest seeds of the corpus are run.
-const NEWEST: usize = 50;
+const REGRESSION_SEEDS_MAX: usize = 50;
 
-fn child() -> Child {
+fn seed_process() -> SeedProcess {
     let program = PathBuf::from(env!("CARGO_BIN_EXE_flotilla-sim"));
-    Child { program, patience: Duration::from_secs(240) }
+    SeedProcess { program, timeout: Duration::from_secs(240) }
 }
 
-fn failures() -> PathBuf {
+fn failures_dir() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("sim-failures")
 }
 
 /// Seeds that nobody has run yet, for so long.
-fn fresh(time: Duration) -> Farm {
-    Farm {
-        first: first_seed(),
+fn new_seed_runner(time: Duration) -> SeedRunner {
+    SeedRunner {
+        first_seed: first_seed(),
         seeds: None,
-        until: Some(Instant::now() + time),
+        deadline: Some(Instant::now() + time),
         jobs: std::thread::available_parallelism().map_or(2, usize::from).min(8),
         overrides: Overrides::default(),
-        failures: failures(),
-        child: child(),
+        failures_dir: failures_dir(),
+        child: seed_process(),
     }
 }
 
-fn must_be_good(farm: &Farm) {
-    println!("seeds from {}", farm.first);
-    let harvest = farm.run();
-    println!("{}", harvest.words());
-    if let Some(smallest) = shrink::shrink_first(farm, &harvest, shrink::AFTER_MANY) {
-        println!("the smallest: {}", smallest.again);
+fn assert_passes(runner: &SeedRunner) {
+    println!("seeds from {}", runner.first_seed);
+    let results = runner.run();
+    println!("{}", results.format_report());
+    if let Some(smallest) = shrink::shrink_first(runner, &results, shrink::SHRINK_TIME_LIMIT) {
+        println!("the smallest: {}", smallest.repro_command);
     }
-    assert!(harvest.is_good(), "see FAILED and NEVER above; records are in {}", farm.failures.display());
+    assert!(results.passed(), "see FAILED and NEVER above; records are in {}", runner.failures_dir.display());
 }
 
 #[test]
-fn fresh_seeds() {
+fn random_seeds_pass() {
     let seconds = std::env::var("FLOTILLA_SIM_SECONDS").ok().and_then(|text| text.parse().ok());
-    must_be_good(&fresh(Duration::from_secs(seconds.unwrap_or(SECONDS))));
+    assert_passes(&new_seed_runner(Duration::from_secs(seconds.unwrap_or(DEFAULT_RUN_SECONDS))));
 }
 
 /// Real HTTP/2 over a simulated TCP.
 #[test]
-fn fresh_seeds_on_the_wire() {
-    let (seeds, time) = ON_THE_WIRE;
-    let overrides = Overrides { wire: true, ..Overrides::default() };
+fn random_seeds_pass_over_tcp() {
+    let (seeds, time) = TCP_BUDGET;
+    let overrides = Overrides { tcp: true, ..Overrides::default() };
     // A record is named by its seed alone, and these are the seeds of the other test.
-    let failures = failures().join("wire");
-    must_be_good(&Farm { seeds: Some(seeds), jobs: 1, overrides, failures, ..fresh(time) });
+    let failures_dir = failures_dir().join("wire");
+    assert_passes(&SeedRunner {
+        seeds: Some(seeds),
+        jobs: 1,
+        overrides,
+        failures_dir,
+        ..new_seed_runner(time)
+    });
 }
 
 /// Production's databases, in temporary directories.
 #[test]
-fn fresh_seeds_on_rocks() {
-    let overrides = Overrides { rocks: true, ..Overrides::default() };
-    let failures = failures().join("rocks");
-    must_be_good(&Farm { jobs: 1, overrides, failures, ..fresh(ON_ROCKS) });
+fn random_seeds_pass_on_rocksdb() {
+    let overrides = Overrides { rocksdb: true, ..Overrides::default() };
+    let failures_dir = failures_dir().join("rocks");
+    assert_passes(&SeedRunner { jobs: 1, overrides, failures_dir, ..new_seed_runner(ROCKSDB_BUDGET) });
 }
 
 /// Each participant of a move killed and paused at each of its steps (B17).
 #[test]
-fn trouble_at_every_step_of_a_move() {
-    let (table, good) = matrix::run(&matrix::cells(), 1, &child(), 1, &failures().join("matrix"));
+fn move_survives_fault_at_every_step() {
+    let (table, passed) =
+        fault_matrix::run(&fault_matrix::cases(), 1, &seed_process(), 1, &failures_dir().join("matrix"));
     println!("{table}");
-    assert!(good, "see FAILED above");
+    assert!(passed, "see FAILED above");
 }
 
 /// Whoever runs seeds gets something to look at, and is told where.
 #[test]
-fn seeds_leave_pages() {
+fn runner_writes_html_report() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let pages = Path::new(env!("CARGO_TARGET_TMPDIR")).join("sim-pages");
     let options = ["--seeds", "2", "--from", "11", "--faults-ms", "3000", "--pages"];
-    let mut command = Command::new(child().program);
-    command.args(options).arg(&pages).arg("--failures").arg(failures()).current_dir(root);
+    let mut command = Command::new(seed_process().program);
+    command.args(options).arg(&pages).arg("--failures").arg(failures_dir()).current_dir(root);
     let output = command.output().expect("flotilla-sim runs");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}");
@@ -106,10 +113,10 @@ fn seeds_leave_pages() {
 
 /// As in `flotilla-sim | head`.
 #[test]
-fn a_reader_that_went_away_ends_it_quietly_and_not_as_a_success() {
+fn closed_stdout_exits_silently_with_code_2() {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let output = Command::new(child().program).args(["--seeds", "1"]).stdout(writer).output();
+    let output = Command::new(seed_process().program).args(["--seeds", "1"]).stdout(writer).output();
     let output = output.expect("flotilla-sim runs");
     assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr)), (Some(2), "".into()));
 }
@@ -117,89 +124,96 @@ fn a_reader_that_went_away_ends_it_quietly_and_not_as_a_success() {
 /// Each commit has seeds of its own, which nobody has run before it; a second run of the same commit runs the same, so that a
 /// failure can be looked at. `make sim` runs seeds of the day.
 fn first_seed() -> u64 {
-    seed_of_the_commit().unwrap_or_else(runner::seed_of_the_day)
+    seed_from_commit().unwrap_or_else(runner::seed_from_clock)
 }
 
 /// None: there is no git, or no commit.
-fn seed_of_the_commit() -> Option<u64> {
-    let words = ["rev-parse", "--verify", "HEAD"];
-    let output = Command::new("git").args(words).current_dir(env!("CARGO_MANIFEST_DIR")).output().ok()?;
+fn seed_from_commit() -> Option<u64> {
+    let args = ["rev-parse", "--verify", "HEAD"];
+    let output = Command::new("git").args(args).current_dir(env!("CARGO_MANIFEST_DIR")).output().ok()?;
     let name = String::from_utf8(output.stdout).ok().filter(|_| output.status.success())?;
     u64::from_str_radix(name.get(..12)?, 16).ok()
 }
 
 #[test]
-fn seeds_that_once_found_something() {
+fn regression_seeds_pass() {
     let corpus = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/seeds.txt"));
     let corpus = corpus.expect("the corpus is part of the repository");
     let lines: Vec<&str> = corpus.lines().filter(|line| line.starts_with("--seed ")).collect();
-    for line in lines.iter().rev().take(NEWEST) {
+    for line in lines.iter().rev().take(REGRESSION_SEEDS_MAX) {
         let options = line.split('#').next().unwrap_or_default();
-        let summary = run(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+        let summary = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
         assert_eq!(summary.violations, [], "{line}");
     }
 }
 
-fn run<'a>(
+fn run_seed<'a>(
     options: impl Iterator<Item = &'a str>,
     variables: &BTreeMap<&str, &str>,
-    directory: &Path,
-) -> Summary {
-    let mut command = Command::new(child().program);
-    command.args(options).arg("--summary").arg("--failures").arg(failures());
-    let output = command.envs(variables).current_dir(directory).output().expect("flotilla-sim runs");
+    dir: &Path,
+) -> SeedSummary {
+    let mut command = Command::new(seed_process().program);
+    command.args(options).arg("--summary").arg("--failures").arg(failures_dir());
+    let output = command.envs(variables).current_dir(dir).output().expect("flotilla-sim runs");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let line =
-        text.lines().find_map(|line| line.strip_prefix(MARK)).unwrap_or_else(|| panic!("no summary: {text}"));
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(SUMMARY_PREFIX))
+        .unwrap_or_else(|| panic!("no summary: {text}"));
     serde_json::from_str(line).expect("a summary is JSON")
 }
 
 /// Another process, with other variables, in another directory: the same to the last message.
 #[test]
 fn equal_seeds_give_equal_traces() {
-    let trouble = "--with crash,partition,network,sites,disk --faults-ms 6000";
-    for (seed, more) in [(11, trouble), (12, trouble), (13, trouble), (11, "--wire")] {
-        let options = format!("--seed {seed} {more}");
-        let one = run(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
+    let fault_flags = "--with crash,partition,network,sites,disk --faults-ms 6000";
+    for (seed, extra_flags) in [(11, fault_flags), (12, fault_flags), (13, fault_flags), (11, "--wire")] {
+        let options = format!("--seed {seed} {extra_flags}");
+        let first = run_seed(options.split_whitespace(), &BTreeMap::new(), Path::new("."));
         let variables =
             BTreeMap::from([("HOME", "/nowhere"), ("RUST_BACKTRACE", "1"), ("SOME_LONGER_VARIABLE", "x")]);
-        let two = run(options.split_whitespace(), &variables, &std::env::temp_dir());
-        assert_eq!(one.hash, two.hash, "{options} is not one world");
+        let second = run_seed(options.split_whitespace(), &variables, &std::env::temp_dir());
+        assert_eq!(first.hash, second.hash, "{options} is not one world");
     }
-    let other = run(["--seed", "14"].into_iter(), &BTreeMap::new(), Path::new("."));
-    let another = run(["--seed", "15"].into_iter(), &BTreeMap::new(), Path::new("."));
+    let other = run_seed(["--seed", "14"].into_iter(), &BTreeMap::new(), Path::new("."));
+    let another = run_seed(["--seed", "15"].into_iter(), &BTreeMap::new(), Path::new("."));
     assert_ne!(other.hash, another.hash, "a hash that never differs says nothing");
 }
 
 /// The harness itself: disks that say they synced and did not lose what was promised, and that must be found. What failed is made smaller,
 /// and fails the same way.
 #[test]
-fn lying_disks_are_found() {
-    let crash = vec![Class::Crash];
+fn fake_fsync_is_detected_and_shrunk() {
+    let crash = vec![FaultClass::Crash];
     let overrides = Overrides {
-        lying: true,
+        fake_fsync: true,
         classes: Some(crash.clone()),
         with: crash,
         faults_ms: Some(8_000),
         ..Overrides::default()
     };
-    let farm = |first| Farm {
-        first,
+    let runner = |first_seed| SeedRunner {
+        first_seed,
         seeds: Some(1),
-        until: None,
+        deadline: None,
         jobs: 1,
         overrides: overrides.clone(),
-        failures: failures().join("lying"),
-        child: child(),
+        failures_dir: failures_dir().join("lying"),
+        child: seed_process(),
     };
-    let mut runs = (1..=12).map(farm).map(|farm| (farm.run(), farm));
+    let mut runs = (1..=12).map(runner).map(|runner| (runner.run(), runner));
     // One that did not run has found nothing.
-    let found = runs.find(|(harvest, _)| harvest.failed.iter().any(|one| one.kinds() != ["process"]));
-    let (harvest, farm) = found.expect("disks lied in twelve runs and nobody noticed");
-    println!("found by {}", harvest.failed[0].again);
-    let smallest = shrink::shrink_first(&farm, &harvest, Duration::from_secs(10));
+    let found = runs
+        .find(|(results, _)| results.failed.iter().any(|summary| summary.failed_checkers() != ["process"]));
+    let (results, runner) = found.expect("disks lied in twelve runs and nobody noticed");
+    println!("found by {}", results.failed[0].repro_command);
+    let smallest = shrink::shrink_first(&runner, &results, Duration::from_secs(10));
     let smallest = smallest.expect("what failed can be made smaller");
-    println!("the smallest: {}", smallest.again);
-    assert_eq!(smallest.seed, farm.first);
-    assert!(smallest.kinds().contains(&harvest.failed[0].kinds()[0]), "{:?}", smallest.violations);
+    println!("the smallest: {}", smallest.repro_command);
+    assert_eq!(smallest.seed, runner.first_seed);
+    assert!(
+        smallest.failed_checkers().contains(&results.failed[0].failed_checkers()[0]),
+        "{:?}",
+        smallest.violations
+    );
 }

@@ -10,28 +10,28 @@ use std::sync::Mutex;
 use rand::Rng;
 
 /// Linux takes outgoing ports from 32768 on.
-const RANGE: std::ops::Range<u16> = 10_000..32_000;
+const PORT_RANGE: std::ops::Range<u16> = 10_000..32_000;
 
 /// What this process has handed out; another process may still take one between the probe and its use.
-static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+static ALLOCATED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
 /// A port on which nobody listens now, and which this process has not handed out.
-pub fn free() -> u16 {
-    free_run(0, &[0])
+pub fn allocate() -> u16 {
+    allocate_with_offsets(0, &[0])
 }
 
 /// A number such that its sums with all `offsets`, below `span`, are free.
-pub fn free_run(span: u16, offsets: &[u16]) -> u16 {
-    let mut taken = TAKEN.lock().expect("nobody panics while holding the ports");
+pub fn allocate_with_offsets(span: u16, offsets: &[u16]) -> u16 {
+    let mut allocated = ALLOCATED.lock().expect("nobody panics while holding the ports");
     for _ in 0..10_000 {
-        let base = rand::rng().random_range(RANGE.start..RANGE.end - span);
-        let wanted = offsets.iter().map(|offset| base + offset);
-        if wanted.clone().all(|port| !taken.contains(&port) && is_free(port)) {
-            taken.extend(wanted);
+        let base = rand::rng().random_range(PORT_RANGE.start..PORT_RANGE.end - span);
+        let ports = offsets.iter().map(|offset| base + offset);
+        if ports.clone().all(|port| !allocated.contains(&port) && is_free(port)) {
+            allocated.extend(ports);
             return base;
         }
     }
-    panic!("no free ports between {} and {} on this machine", RANGE.start, RANGE.end);
+    panic!("no free ports between {} and {} on this machine", PORT_RANGE.start, PORT_RANGE.end);
 }
 
 fn is_free(port: u16) -> bool {

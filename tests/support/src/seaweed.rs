@@ -25,37 +25,37 @@ pub struct Seaweed {
     dir: tempfile::TempDir,
     /// master, volume, filer, s3; each with a gRPC port 10 000 above.
     ports: [u16; 4],
-    _turn: Turn,
+    _permit: ServerPermit,
 }
 
 /// One server that is somebody's own at a time in a test process, and one that is shared: the machine may be small.
-struct Turn(&'static (Mutex<bool>, Condvar));
+struct ServerPermit(&'static (Mutex<bool>, Condvar));
 
-static OWN: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
-static FIRST: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
+static EXCLUSIVE_SERVER_LOCK: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
+static SHARED_SERVER_LOCK: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
 
-impl Turn {
-    fn take(of: &'static (Mutex<bool>, Condvar)) -> Self {
-        let (taken, free) = of;
+impl ServerPermit {
+    fn acquire(lock: &'static (Mutex<bool>, Condvar)) -> Self {
+        let (taken, released) = lock;
         let mut taken = taken.lock().unwrap_or_else(PoisonError::into_inner);
         while *taken {
-            taken = free.wait(taken).unwrap_or_else(PoisonError::into_inner);
+            taken = released.wait(taken).unwrap_or_else(PoisonError::into_inner);
         }
         *taken = true;
-        Self(of)
+        Self(lock)
     }
 }
 
-impl Drop for Turn {
+impl Drop for ServerPermit {
     fn drop(&mut self) {
-        let (taken, free) = self.0;
+        let (taken, released) = self.0;
         *taken.lock().unwrap_or_else(PoisonError::into_inner) = false;
-        free.notify_all();
+        released.notify_all();
     }
 }
 
 /// The program. None: it cannot be had here, and the test says that it did not run.
-fn weed() -> Option<&'static Path> {
+fn weed_binary() -> Option<&'static Path> {
     static WEED: OnceLock<Option<PathBuf>> = OnceLock::new();
     let found = WEED.get_or_init(|| {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/seaweedfs.sh");
@@ -68,7 +68,7 @@ fn weed() -> Option<&'static Path> {
 impl Seaweed {
     /// Starts a server with an empty bucket. None, with a word on stderr: this machine cannot have one.
     pub fn start(bucket: &str) -> Option<Self> {
-        Self::begin(bucket, &OWN)
+        Self::start_with_lock(bucket, &EXCLUSIVE_SERVER_LOCK)
     }
 
     /// The server that all tests share which do nothing to it, started by the first and gone with the last: starting one takes
@@ -79,29 +79,29 @@ impl Seaweed {
         if let Some(server) = shared.upgrade() {
             return Some(server);
         }
-        let server = Arc::new(Self::begin(bucket, &FIRST)?);
+        let server = Arc::new(Self::start_with_lock(bucket, &SHARED_SERVER_LOCK)?);
         *shared = Arc::downgrade(&server);
         Some(server)
     }
 
-    fn begin(bucket: &str, turn: &'static (Mutex<bool>, Condvar)) -> Option<Self> {
-        let Some(weed) = weed() else {
+    fn start_with_lock(bucket: &str, lock: &'static (Mutex<bool>, Condvar)) -> Option<Self> {
+        let Some(weed) = weed_binary() else {
             // Not `eprintln!`, which nobody sees of a test that passes.
             let test = std::thread::current().name().unwrap_or_default().to_owned();
             let line = format!("\nDID NOT RUN: {test}: there is no SeaweedFS here\n");
             std::io::stderr().write_all(line.as_bytes()).unwrap();
             return None;
         };
-        let turn = Turn::take(turn);
+        let permit = ServerPermit::acquire(lock);
         let dir = tempfile::tempdir().unwrap();
         let identities = format!(
             r#"{{"identities":[{{"name":"t","credentials":[{{"accessKey":"{ACCESS_KEY}","secretKey":"{SECRET_KEY}"}}],"actions":["Admin","Read","Write","List","Tagging"]}}]}}"#
         );
         std::fs::write(dir.path().join("identities.json"), identities).unwrap();
-        let ports = std::array::from_fn(|_| ports::free_run(GRPC_OFFSET, &[0, GRPC_OFFSET]));
-        let child = run(weed, dir.path(), ports);
-        let server = Self { child, weed: weed.to_owned(), dir, ports, _turn: turn };
-        server.wait(bucket);
+        let ports = std::array::from_fn(|_| ports::allocate_with_offsets(GRPC_OFFSET, &[0, GRPC_OFFSET]));
+        let child = spawn_server(weed, dir.path(), ports);
+        let server = Self { child, weed: weed.to_owned(), dir, ports, _permit: permit };
+        server.wait_until_ready(bucket);
         Some(server)
     }
 
@@ -118,70 +118,70 @@ impl Seaweed {
 
     /// Starts it again on what it had.
     pub fn restart(&mut self, bucket: &str) {
-        self.child = run(&self.weed, self.dir.path(), self.ports);
-        self.wait(bucket);
+        self.child = spawn_server(&self.weed, self.dir.path(), self.ports);
+        self.wait_until_ready(bucket);
     }
 
     /// An object's bytes, read behind the back of S3.
     pub fn read_object(&self, bucket: &str, key: &str) -> Option<Vec<u8>> {
-        let answer = exchange(self.ports[2], &format!("GET /buckets/{bucket}/{key}"), b"")?;
-        let head = answer.windows(4).position(|window| window == b"\r\n\r\n")? + 4;
-        answer.starts_with(b"HTTP/1.1 200").then(|| answer[head..].to_vec())
+        let response = request_bytes(self.ports[2], &format!("GET /buckets/{bucket}/{key}"), b"")?;
+        let head = response.windows(4).position(|window| window == b"\r\n\r\n")? + 4;
+        response.starts_with(b"HTTP/1.1 200").then(|| response[head..].to_vec())
     }
 
     /// Replaces an object's bytes, behind the back of S3.
     pub fn write_object(&self, bucket: &str, key: &str, bytes: &[u8]) -> bool {
-        self.filer(&format!("PUT /buckets/{bucket}/{key}"), bytes)
+        self.filer_request(&format!("PUT /buckets/{bucket}/{key}"), bytes)
     }
 
     /// Up when a bucket can be made and an object written: the S3 port answers long before.
-    fn wait(&self, bucket: &str) {
+    fn wait_until_ready(&self, bucket: &str) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             // Again and again: "409, it exists" is a no, and as good as a yes.
-            self.filer(&format!("POST /buckets/{bucket}/"), b"");
-            if self.filer(&format!("PUT /buckets/{bucket}/.up"), b"up") && self.answers() {
+            self.filer_request(&format!("POST /buckets/{bucket}/"), b"");
+            if self.filer_request(&format!("PUT /buckets/{bucket}/.up"), b"up") && self.is_s3_responding() {
                 return;
             }
-            assert!(Instant::now() < deadline, "SeaweedFS does not come up:\n{}", self.last_words());
+            assert!(Instant::now() < deadline, "SeaweedFS does not come up:\n{}", self.log_tail());
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
-    fn last_words(&self) -> String {
+    fn log_tail(&self) -> String {
         let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
-    fn answers(&self) -> bool {
-        request(self.ports[3], "GET /", b"").is_some_and(|answer| answer.starts_with("HTTP/1.1 "))
+    fn is_s3_responding(&self) -> bool {
+        request(self.ports[3], "GET /", b"").is_some_and(|response| response.starts_with("HTTP/1.1 "))
     }
 
-    fn filer(&self, what: &str, body: &[u8]) -> bool {
-        request(self.ports[2], what, body).is_some_and(|answer| answer.starts_with("HTTP/1.1 2"))
+    fn filer_request(&self, request_line: &str, body: &[u8]) -> bool {
+        request(self.ports[2], request_line, body).is_some_and(|response| response.starts_with("HTTP/1.1 2"))
     }
 }
 
-fn request(port: u16, what: &str, body: &[u8]) -> Option<String> {
-    Some(String::from_utf8_lossy(&exchange(port, what, body)?).into_owned())
+fn request(port: u16, request_line: &str, body: &[u8]) -> Option<String> {
+    Some(String::from_utf8_lossy(&request_bytes(port, request_line, body)?).into_owned())
 }
 
-fn exchange(port: u16, what: &str, body: &[u8]) -> Option<Vec<u8>> {
+fn request_bytes(port: u16, request_line: &str, body: &[u8]) -> Option<Vec<u8>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
     let length = body.len();
     let head = format!(
-        "{what} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
+        "{request_line} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).ok()?;
     stream.write_all(body).ok()?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).ok()?;
-    Some(answer)
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).ok()?;
+    Some(response)
 }
 
-fn run(weed: &Path, dir: &Path, [master, volume, filer, s3]: [u16; 4]) -> Child {
+fn spawn_server(weed: &Path, dir: &Path, [master, volume, filer, s3]: [u16; 4]) -> Child {
     let data = dir.join("data");
     std::fs::create_dir_all(&data).unwrap();
     let log = File::options().create(true).append(true).open(dir.join("log")).unwrap();

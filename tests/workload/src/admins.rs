@@ -10,112 +10,116 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::changes::draw;
-use crate::site::Site;
+use crate::admin_ops::random_op;
+use crate::context::WorkloadContext;
 use flotilla_env::Rng;
 
 /// What administrators do.
 #[derive(Clone, Debug)]
-pub struct AdminPlan {
+pub struct AdminOptions {
     /// Everything random comes from it.
     pub seed: u64,
     /// How many administrators, each with a client of its own.
     pub admins: usize,
     /// The number of the first one's client: apart from the load's workers.
-    pub first: u64,
+    pub first_client: u64,
     /// Groups that may join, with their nodes.
     pub groups: Vec<(u64, Vec<u64>)>,
     /// How many groups must stay; at least 1. An administrator goes by what it knows: two at once may go below, and
     /// the cluster itself refuses to lose its last group.
     pub groups_min: usize,
     /// How long an administrator rests between two changes.
-    pub pause: Range<Duration>,
+    pub interval: Range<Duration>,
     /// How often joins, leaves and moves are drawn, as weights; and changes of where things are: replicas, leaders, drained
     /// nodes, moves that are taken back.
     pub weights: [u32; 4],
 }
 
-impl Default for AdminPlan {
+impl Default for AdminOptions {
     fn default() -> Self {
         Self {
             seed: 1,
             admins: 2,
-            first: 1_000_000,
+            first_client: 1_000_000,
             groups: Vec::new(),
             groups_min: 1,
-            pause: Duration::from_millis(200)..Duration::from_secs(2),
+            interval: Duration::from_millis(200)..Duration::from_secs(2),
             weights: [1, 1, 3, 0],
         }
     }
 }
 
 /// How many changes were committed, by name: `join`, `add_replica` and so on.
-pub type Committed = BTreeMap<&'static str, u64>;
+pub type AdminOpCounts = BTreeMap<&'static str, u64>;
 
 /// Administrators at work.
 #[derive(Debug)]
-pub struct Admins {
+pub struct AdminWorkload {
     stop: CancellationToken,
-    tasks: JoinSet<Committed>,
+    tasks: JoinSet<AdminOpCounts>,
 }
 
-impl Admins {
+impl AdminWorkload {
     /// Starts them.
-    pub fn start(plan: AdminPlan, site: &Site) -> Self {
-        let (plan, stop) = (Arc::new(plan), CancellationToken::new());
+    pub fn start(options: AdminOptions, context: &WorkloadContext) -> Self {
+        let (options, stop) = (Arc::new(options), CancellationToken::new());
         let mut tasks = JoinSet::new();
-        for at in 0..plan.admins as u64 {
-            let one = One { number: plan.first + at, plan: plan.clone(), site: site.clone() };
-            tasks.spawn(one.run(stop.clone()));
+        for index in 0..options.admins as u64 {
+            let worker = AdminWorker {
+                number: options.first_client + index,
+                options: options.clone(),
+                context: context.clone(),
+            };
+            tasks.spawn(worker.run(stop.clone()));
         }
         Self { stop, tasks }
     }
 
     /// Stops them after the changes in flight. What they changed stays as it is: a node may be drained still.
-    pub async fn stop(self) -> Committed {
+    pub async fn stop(self) -> AdminOpCounts {
         self.stop.cancel();
-        let mut all = Committed::new();
+        let mut totals = AdminOpCounts::new();
         for (name, count) in self.tasks.join_all().await.into_iter().flatten() {
-            *all.entry(name).or_default() += count;
+            *totals.entry(name).or_default() += count;
         }
-        all
+        totals
     }
 }
 
-struct One {
+struct AdminWorker {
     number: u64,
-    plan: Arc<AdminPlan>,
-    site: Site,
+    options: Arc<AdminOptions>,
+    context: WorkloadContext,
 }
 
-impl One {
-    async fn run(self, stop: CancellationToken) -> Committed {
-        let rng = Rng::new(self.plan.seed).fork("admins", self.number);
-        let (mut client, mut committed) = (None, Committed::new());
+impl AdminWorker {
+    async fn run(self, stop: CancellationToken) -> AdminOpCounts {
+        let rng = Rng::new(self.options.seed).fork("admins", self.number);
+        let (mut client, mut committed) = (None, AdminOpCounts::new());
         loop {
             tokio::select! {
                 () = stop.cancelled() => return committed,
-                () = sleep(rng.duration(self.plan.pause.clone())) => {}
+                () = sleep(rng.duration(self.options.interval.clone())) => {}
             }
             if client.is_none() {
-                client = Box::pin(self.site.connect(self.number)).await.ok();
+                client = Box::pin(self.context.connect(self.number)).await.ok();
             }
             let Some(client) = &client else { continue };
-            if let Some(name) = self.one(client, &rng).await {
+            if let Some(name) = self.run_one_op(client, &rng).await {
                 *committed.entry(name).or_default() += 1;
             }
         }
     }
 
     /// Makes one change; gives its name if it was committed.
-    async fn one(&self, client: &Client, rng: &Rng) -> Option<&'static str> {
-        let change = draw(&self.plan, &client.config(), &client.directory(), rng)?;
-        let asked = change.ask(&client.admin()).await;
-        let outcome = match &asked {
+    async fn run_one_op(&self, client: &Client, rng: &Rng) -> Option<&'static str> {
+        let op = random_op(&self.options, &client.config(), &client.registry(), rng)?;
+        let result = op.execute(&client.admin()).await;
+        let outcome = match &result {
             Ok(config) => format!("configuration {config}"),
             Err(error) => error.to_string(),
         };
-        self.site.event_of(change.event(outcome));
-        asked.is_ok().then(|| change.name())
+        self.context.record_event(op.to_event(outcome));
+        result.is_ok().then(|| op.name())
     }
 }

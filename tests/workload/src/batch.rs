@@ -3,34 +3,37 @@
 //! A batch is done together or not at all (`wiki/Architecture.md`, "what is absent"; [`Batch`]). Its operations have client and
 //! stamps in common; by that a checker knows them. If a compare fails, that is an answer, and all the rest was certainly not done.
 
-use flotilla_checker::history::{Action, Answer, Operation, Outcome};
+use flotilla_checker::history::{Action, OpOutcome, OpReply, Operation};
 use flotilla_client::{Batch, BatchResult, Client, OpResult};
 
+use crate::execute::{error_outcome, from_versioned, history_operation, to_client_expected, written};
 use crate::keys::Key;
-use crate::operate::{failure, found, operation, want, written};
 use crate::stopwatch::Stopwatch;
 
 /// Does all of it, or nothing. No key may be there twice.
-pub(crate) async fn together(
+pub(crate) async fn execute_batch(
     client: &Client,
     stopwatch: &Stopwatch,
-    who: u64,
-    asked: Vec<(Key, Action)>,
+    client_id: u64,
+    actions: Vec<(Key, Action)>,
 ) -> Vec<Operation> {
-    let batch = asked.iter().fold(Batch::new(), |batch, (key, action)| add(batch, &key.name, action));
+    let batch =
+        actions.iter().fold(Batch::new(), |batch, (key, action)| add_to_batch(batch, &key.name, action));
     let called_ns = stopwatch.now_ns();
-    let answer = client.batch(batch).await;
-    let stamps = (called_ns, stopwatch.now_ns());
-    let outcomes: Vec<Outcome> = match answer {
-        Ok(BatchResult::Done { results, .. }) => results.into_iter().map(done).collect(),
-        Ok(BatchResult::Failed { index, version }) => undone(index, version, asked.len()),
-        Err(error) => vec![failure(&error); asked.len()],
+    let result = client.batch(batch).await;
+    let timestamps = (called_ns, stopwatch.now_ns());
+    let outcomes: Vec<OpOutcome> = match result {
+        Ok(BatchResult::Done { results, .. }) => results.into_iter().map(success_outcome).collect(),
+        Ok(BatchResult::Failed { index, version }) => failed_compare_outcomes(index, version, actions.len()),
+        Err(error) => vec![error_outcome(&error); actions.len()],
     };
-    let asked = asked.into_iter().zip(outcomes);
-    asked.map(|((key, action), outcome)| operation(who, &key.name, action, stamps, outcome)).collect()
+    let actions = actions.into_iter().zip(outcomes);
+    actions
+        .map(|((key, action), outcome)| history_operation(client_id, &key.name, action, timestamps, outcome))
+        .collect()
 }
 
-fn add(batch: Batch, key: &str, action: &Action) -> Batch {
+fn add_to_batch(batch: Batch, key: &str, action: &Action) -> Batch {
     let key = key.to_owned();
     match action {
         Action::Get => batch.get(key),
@@ -38,25 +41,25 @@ fn add(batch: Batch, key: &str, action: &Action) -> Batch {
         Action::Append { value } => batch.append(key, value.0.clone()),
         Action::Delete => batch.delete(key),
         Action::Swap { expected, new } => {
-            batch.compare_and_set(key, want(expected), new.as_ref().map(|new| new.0.clone()))
+            batch.compare_and_set(key, to_client_expected(expected), new.as_ref().map(|new| new.0.clone()))
         }
     }
 }
 
-fn done(result: OpResult) -> Outcome {
-    Outcome::Ok(match result {
-        OpResult::Read(Some(row)) => found(row),
+fn success_outcome(result: OpResult) -> OpOutcome {
+    OpOutcome::Ok(match result {
+        OpResult::Read(Some(row)) => from_versioned(row),
         // Inside a batch nobody says at which version there was nothing.
-        OpResult::Read(None) => Answer { done: true, ..Answer::default() },
-        OpResult::Written(done) => written(done),
-        OpResult::NoKey => Answer::default(),
+        OpResult::Read(None) => OpReply { done: true, ..OpReply::default() },
+        OpResult::Written(write) => written(write),
+        OpResult::NoKey => OpReply::default(),
     })
 }
 
-fn undone(failed: usize, version: u64, len: usize) -> Vec<Outcome> {
-    let outcome = |at: usize| match at == failed {
-        true => Outcome::Ok(Answer { version: Some(version), ..Answer::default() }),
-        false => Outcome::Fail { why: "a compare in the same batch failed".to_owned() },
+fn failed_compare_outcomes(failed_index: usize, version: u64, len: usize) -> Vec<OpOutcome> {
+    let outcome = |index: usize| match index == failed_index {
+        true => OpOutcome::Ok(OpReply { version: Some(version), ..OpReply::default() }),
+        false => OpOutcome::Fail { reason: "a compare in the same batch failed".to_owned() },
     };
     (0..len).map(outcome).collect()
 }
@@ -66,11 +69,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_compare_that_fails_undoes_the_rest() {
-        let outcomes = undone(1, 7, 3);
-        let is_fail = |outcome: &Outcome| matches!(outcome, Outcome::Fail { .. });
+    fn failed_compare_fails_rest_of_batch() {
+        let outcomes = failed_compare_outcomes(1, 7, 3);
+        let is_fail = |outcome: &OpOutcome| matches!(outcome, OpOutcome::Fail { .. });
         assert!(is_fail(&outcomes[0]) && is_fail(&outcomes[2]));
-        let Outcome::Ok(answer) = &outcomes[1] else { panic!("the compare was answered") };
+        let OpOutcome::Ok(answer) = &outcomes[1] else { panic!("the compare was answered") };
         assert_eq!((answer.done, answer.version), (false, Some(7)));
     }
 }

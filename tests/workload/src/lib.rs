@@ -16,7 +16,7 @@
 //! * A logical client ends with an operation of unknown outcome; its worker goes on under a new id, with the same session of the
 //!   client library. What may still travel of the old operation must not harm the next one, and the verdicts would show it.
 //! * `fail` is only noted where the library says that nothing was done.
-//! * A key is used by at most [`CREW_MAX`] workers and for at most [`OPS_PER_KEY_MAX`] operations, then another name takes its
+//! * A key is used by at most [`WORKERS_PER_KEY_MAX`] workers and for at most [`OPS_PER_KEY_MAX`] operations, then another name takes its
 //!   place: a search for a linear order stays feasible. Scans come on top.
 //! * The record knows operations on one key only. So a batch is written down as several that share client and stamps, a scan as
 //!   reads of all keys that it passed, and the end of a value's time as a removal that nobody knows the moment of.
@@ -25,29 +25,29 @@
 //!
 //! Absent: batches that name a key twice, scans of keys alone, swaps with a time to live.
 
+mod admin_ops;
 mod admins;
 mod batch;
-mod changes;
-mod choose;
-mod expire;
+mod context;
+mod execute;
 mod final_reads;
+mod generator;
 mod keys;
 mod load;
-mod operate;
-mod pace;
-mod plan;
+mod options;
+mod rate_limit;
 mod scan;
 mod sink;
-mod site;
 mod stopwatch;
+mod ttl;
 pub mod views;
 mod worker;
 
-pub use admins::{AdminPlan, Admins, Committed};
-pub use expire::is_brief;
-pub use final_reads::{Unread, last_reads};
-pub use load::{Done, Load, Stalled};
-pub use plan::{CREW_MAX, Mix, OPS_PER_KEY_MAX, Plan};
-pub use sink::{Memory, Sink};
-pub use site::Site;
+pub use admins::{AdminOpCounts, AdminOptions, AdminWorkload};
+pub use context::WorkloadContext;
+pub use final_reads::{FinalReadError, final_reads};
+pub use load::{StalledError, Workload, WorkloadStats};
+pub use options::{OPS_PER_KEY_MAX, OpMix, WORKERS_PER_KEY_MAX, WorkloadOptions};
+pub use sink::{HistorySink, MemorySink};
 pub use stopwatch::Stopwatch;
+pub use ttl::has_short_ttl;

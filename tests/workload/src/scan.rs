@@ -8,49 +8,58 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_checker::history::{Action, Answer, Line, Operation, Outcome, Text, Violation};
-use flotilla_client::{Client, ClientError, ScanOptions, ScanRange, Versioned};
+use flotilla_checker::history::{Action, ByteString, HistoryLine, OpOutcome, OpReply, Operation, Violation};
+use flotilla_client::{Client, ClientError, ScanOptions, ScanRange, VersionedValue};
 use tokio::time::timeout;
 
-use crate::keys::Row;
-use crate::operate;
-use crate::site::Site;
+use crate::context::WorkloadContext;
+use crate::execute;
+use crate::keys::KeyRange;
 
 /// What takes longer is given up. A scan reads all shards: while it waits for one, the others must not look as if they kept somebody
 /// waiting.
-const SCAN_MAX: Duration = Duration::from_secs(1);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reads a row of keys, in pages of so many; nothing if it does not get through.
-pub(crate) async fn scan(client: &Client, site: &Site, row: Row, page: usize) -> Vec<Operation> {
-    let called_ns = site.stopwatch().now_ns();
-    let found = timeout(SCAN_MAX, Box::pin(pages(client, &row.start, page))).await;
-    let returned_ns = site.stopwatch().now_ns();
+pub(crate) async fn scan(
+    client: &Client,
+    context: &WorkloadContext,
+    range: KeyRange,
+    page_size: usize,
+) -> Vec<Operation> {
+    let called_ns = context.stopwatch().now_ns();
+    let found = timeout(SCAN_TIMEOUT, Box::pin(scan_all_pages(client, &range.prefix, page_size))).await;
+    let returned_ns = context.stopwatch().now_ns();
     let Ok(Ok(found)) = found else { return Vec::new() };
-    if !in_order(&found) {
-        let keys: Vec<Text> = found.iter().map(|(key, _)| Text(key.clone())).collect();
-        let what = format!("a scan's keys come out of order, or twice: {keys:?}");
-        let violation = Violation { at_ns: returned_ns, by: "scan".to_owned(), what, key: None };
-        site.sink().put(Line::Violation(violation));
+    if !is_strictly_ascending(&found) {
+        let keys: Vec<ByteString> = found.iter().map(|(key, _)| ByteString(key.clone())).collect();
+        let message = format!("a scan's keys come out of order, or twice: {keys:?}");
+        let violation = Violation { at_ns: returned_ns, check: "scan".to_owned(), message, key: None };
+        context.sink().put(HistoryLine::Violation(violation));
     }
-    let there: BTreeSet<Bytes> = found.iter().map(|(key, _)| key.clone()).collect();
-    let missing = row.names.into_iter().map(Bytes::from).filter(|name| !there.contains(name));
+    let present: BTreeSet<Bytes> = found.iter().map(|(key, _)| key.clone()).collect();
+    let missing = range.names.into_iter().map(Bytes::from).filter(|name| !present.contains(name));
     // Of what is not there a scan tells no version.
-    let missing = missing.map(|key| (key, Answer { done: true, ..Answer::default() }));
-    let answers = found.into_iter().map(|(key, row)| (key, operate::found(row))).chain(missing);
+    let missing = missing.map(|key| (key, OpReply { done: true, ..OpReply::default() }));
+    let answers = found.into_iter().map(|(key, row)| (key, execute::from_versioned(row))).chain(missing);
     let operation = |(key, answer)| Operation {
-        client: site.new_client(),
-        key: Text(key),
+        client: context.new_client_id(),
+        key: ByteString(key),
         action: Action::Get,
         called_ns,
         returned_ns: Some(returned_ns),
-        outcome: Outcome::Ok(answer),
+        outcome: OpOutcome::Ok(answer),
     };
     answers.map(operation).collect()
 }
 
-async fn pages(client: &Client, start: &str, page: usize) -> Result<Vec<(Bytes, Versioned)>, ClientError> {
-    let range = ScanRange::Prefix(start.to_owned().into());
-    let mut scan = client.scan(range, ScanOptions { page, ..ScanOptions::default() });
+async fn scan_all_pages(
+    client: &Client,
+    prefix: &str,
+    page_size: usize,
+) -> Result<Vec<(Bytes, VersionedValue)>, ClientError> {
+    let range = ScanRange::Prefix(prefix.to_owned().into());
+    let mut scan = client.scan(range, ScanOptions { page: page_size, ..ScanOptions::default() });
     let mut found = Vec::new();
     while let Some(rows) = scan.next_page().await? {
         found.extend(rows);
@@ -59,8 +68,8 @@ async fn pages(client: &Client, start: &str, page: usize) -> Result<Vec<(Bytes, 
 }
 
 /// Ascending, and none twice.
-fn in_order(rows: &[(Bytes, Versioned)]) -> bool {
-    rows.is_sorted_by(|one, next| one.0 < next.0)
+fn is_strictly_ascending(rows: &[(Bytes, VersionedValue)]) -> bool {
+    rows.is_sorted_by(|previous, next| previous.0 < next.0)
 }
 
 #[cfg(test)]
@@ -68,13 +77,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_that_come_out_of_order_or_twice_are_found() {
+    fn unordered_or_duplicate_keys_are_detected() {
         let row = |key: &'static str| {
-            let row = Versioned { value: Bytes::new(), version: 1, config: 1, gid: 1 };
+            let row = VersionedValue { value: Bytes::new(), version: 1, config: 1, gid: 1 };
             (Bytes::from(key), row)
         };
-        assert!(in_order(&["a", "b"].map(row)));
-        assert!(!in_order(&["b", "a"].map(row)));
-        assert!(!in_order(&["a", "a"].map(row)));
+        assert!(is_strictly_ascending(&["a", "b"].map(row)));
+        assert!(!is_strictly_ascending(&["b", "a"].map(row)));
+        assert!(!is_strictly_ascending(&["a", "a"].map(row)));
     }
 }

@@ -2,35 +2,35 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use flotilla_checker::history::Line;
+use flotilla_checker::history::HistoryLine;
 
 /// Takes the lines of a record. Called from many tasks, and never waited for: it must not block for long.
-pub trait Sink: Send + Sync + 'static {
+pub trait HistorySink: Send + Sync + 'static {
     /// Takes one line.
-    fn put(&self, line: Line);
+    fn put(&self, line: HistoryLine);
 }
 
-impl<F: Fn(Line) + Send + Sync + 'static> Sink for F {
-    fn put(&self, line: Line) {
+impl<F: Fn(HistoryLine) + Send + Sync + 'static> HistorySink for F {
+    fn put(&self, line: HistoryLine) {
         self(line);
     }
 }
 
 /// Keeps the lines in memory, in the order in which they came.
 #[derive(Debug, Default)]
-pub struct Memory {
-    lines: Mutex<Vec<Line>>,
+pub struct MemorySink {
+    lines: Mutex<Vec<HistoryLine>>,
 }
 
-impl Memory {
+impl MemorySink {
     /// What there is so far; it is gone from here.
-    pub fn take(&self) -> Vec<Line> {
+    pub fn take(&self) -> Vec<HistoryLine> {
         std::mem::take(&mut *self.lines.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-impl Sink for Memory {
-    fn put(&self, line: Line) {
+impl HistorySink for MemorySink {
+    fn put(&self, line: HistoryLine) {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).push(line);
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// whatever returned before something else was called has the smaller stamp.
 #[derive(Clone, Debug)]
 pub struct Stopwatch {
-    began: Instant,
+    started: Instant,
     last: Arc<AtomicU64>,
 }
 
@@ -24,12 +24,12 @@ impl Default for Stopwatch {
 impl Stopwatch {
     /// Starts now.
     pub fn start() -> Self {
-        Self { began: Instant::now(), last: Arc::default() }
+        Self { started: Instant::now(), last: Arc::default() }
     }
 
     /// A stamp.
     pub fn now_ns(&self) -> u64 {
-        let elapsed = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        let elapsed = u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let next = |last: u64| Some(elapsed.max(last.saturating_add(1)));
         let last = self.last.fetch_update(Ordering::SeqCst, Ordering::SeqCst, next);
         let last = last.unwrap_or_else(|last| last);
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_stamp_is_given_twice() {
+    fn timestamps_are_strictly_increasing() {
         let stopwatch = Stopwatch::start();
         let mut before = stopwatch.now_ns();
         for _ in 0..10_000 {

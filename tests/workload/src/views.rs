@@ -2,11 +2,11 @@
 
 use flotilla_checker::history::{FreezeView, JobView, ReplicaView, ShardView};
 use flotilla_proto::kv_v1::{FreezeProof, ReplicaStatus, ShardPhase, ShardStatus};
-use flotilla_proto::migration_v1::Record;
+use flotilla_proto::migration_v1::Job;
 
-/// A replica. `known` is the newest configuration that its node has heard of. The status does not tell migrations ([`job`]), nor whether a
+/// A replica. `known_config` is the newest configuration that its node has heard of. The status does not tell migrations ([`job_view`]), nor whether a
 /// freeze was thawed for good: only the machine itself knows.
-pub fn replica(status: &ReplicaStatus, known: u64) -> ReplicaView {
+pub fn replica_view(status: &ReplicaStatus, known_config: u64) -> ReplicaView {
     let group = status.group.clone().unwrap_or_default();
     ReplicaView {
         gid: status.gid,
@@ -16,39 +16,39 @@ pub fn replica(status: &ReplicaStatus, known: u64) -> ReplicaView {
         term: status.term,
         applied: status.applied,
         committed: status.committed,
-        opening: status.opening,
+        open_id: status.open_id,
         snapshot: status.snapshot,
         voters: status.members.iter().filter(|member| member.voter).map(|member| member.member).collect(),
         digest: None,
-        config: if status.gid == 0 { known } else { group.config },
-        debts: group.debts,
-        shards: group.shards.iter().map(shard).collect(),
-        freezes: group.freezes.iter().map(|proof| freeze(proof, false)).collect(),
+        config: if status.gid == 0 { known_config } else { group.config },
+        pending_source_gcs: group.pending_source_gcs,
+        shards: group.shards.iter().map(shard_view).collect(),
+        freezes: group.freezes.iter().map(|proof| freeze_view(proof, false)).collect(),
         jobs: Vec::new(),
-        problem: status.problem.clone(),
+        problem: status.last_error.clone(),
     }
 }
 
-/// A freeze; `over`: it was thawed for good.
-pub fn freeze(proof: &FreezeProof, over: bool) -> FreezeView {
-    FreezeView { freeze: proof.freeze, migration: proof.migration, writes: proof.writes, over }
+/// A freeze; `thawed`: it was thawed for good.
+pub fn freeze_view(proof: &FreezeProof, thawed: bool) -> FreezeView {
+    FreezeView { freeze: proof.freeze, migration: proof.migration, writes: proof.writes, thawed }
 }
 
 /// A cloud migration.
-pub fn job(record: &Record) -> JobView {
+pub fn job_view(job: &Job) -> JobView {
     JobView {
-        id: record.id,
-        state: record.state().name().to_owned(),
-        revision: record.revision,
-        freeze: record.freeze.map_or(0, |freeze| freeze.id),
-        frozen: record.holds_freeze(),
-        owed: record.compensations.len() as u64,
-        epoch: record.epoch(),
-        code: record.error.as_ref().map(|error| error.code.clone()).unwrap_or_default(),
+        id: job.id,
+        state: job.state().name().to_owned(),
+        revision: job.revision,
+        freeze: job.freeze.map_or(0, |freeze| freeze.id),
+        frozen: job.holds_freeze(),
+        pending_cleanups: job.compensations.len() as u64,
+        epoch: job.epoch(),
+        code: job.error.as_ref().map(|error| error.code.clone()).unwrap_or_default(),
     }
 }
 
-fn shard(status: &ShardStatus) -> ShardView {
+fn shard_view(status: &ShardStatus) -> ShardView {
     ShardView {
         shard: status.shard,
         phase: phase(status.phase()).to_owned(),

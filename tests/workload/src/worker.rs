@@ -2,22 +2,22 @@
 
 use std::sync::Arc;
 
-use flotilla_checker::history::{Line, Operation, Outcome};
+use flotilla_checker::history::{HistoryLine, OpOutcome, Operation};
 use flotilla_client::Client;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::batch::together;
-use crate::choose::{Seen, action, actions};
-use crate::expire::{end, expire};
-use crate::keys::Keys;
-use crate::load::Done;
-use crate::operate::operate;
-use crate::pace::Pace;
-use crate::plan::Plan;
+use crate::batch::execute_batch;
+use crate::context::WorkloadContext;
+use crate::execute::execute;
+use crate::generator::{LastValues, random_action, random_batch};
+use crate::keys::KeyPool;
+use crate::load::WorkloadStats;
+use crate::options::WorkloadOptions;
+use crate::rate_limit::RateLimiter;
 use crate::scan::scan;
-use crate::site::Site;
+use crate::ttl::{execute_ttl_op, expiry_operation};
 use flotilla_env::Rng;
 
 /// Between two attempts to connect.
@@ -26,89 +26,98 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// A worker at its start.
 pub(crate) struct Worker {
     pub number: u64,
-    pub plan: Arc<Plan>,
-    pub pace: Arc<Pace>,
-    pub site: Site,
-    pub keys: Arc<Keys>,
+    pub options: Arc<WorkloadOptions>,
+    pub rate_limiter: Arc<RateLimiter>,
+    pub context: WorkloadContext,
+    pub keys: Arc<KeyPool>,
     pub stop: CancellationToken,
     pub acks: watch::Sender<u64>,
 }
 
 /// What a worker did.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+enum OpKind {
     Single,
     Batch,
     Scan,
-    Expiring,
+    Ttl,
 }
 
 impl Worker {
     /// Works until it is told to stop; the operation in flight is waited for, so that the record holds it.
-    pub async fn run(self) -> Done {
-        let rng = Rng::new(self.plan.seed).fork("worker", self.number);
-        let (mut who, mut seen, mut done) = (self.site.new_client(), Seen::default(), Done::default());
+    pub async fn run(self) -> WorkloadStats {
+        let rng = Rng::new(self.options.seed).fork("worker", self.number);
+        let (mut client_id, mut last_values, mut stats) =
+            (self.context.new_client_id(), LastValues::default(), WorkloadStats::default());
         let mut client = self.connect().await;
-        for at in 0..self.plan.ops_per_client.unwrap_or(u64::MAX) {
+        for op_index in 0..self.options.ops_per_client.unwrap_or(u64::MAX) {
             let Some(connected) = &client else { break };
-            let (began, think) = (Instant::now(), rng.duration(self.plan.think.clone()));
-            let (kind, operations) = self.one(connected, who, at, &seen, &rng).await;
+            let (started, think_time) = (Instant::now(), rng.duration(self.options.think_time.clone()));
+            let (kind, operations) =
+                self.run_one_op(connected, client_id, op_index, &last_values, &rng).await;
             if operations.iter().any(is_unknown) {
-                who = self.site.new_client();
+                client_id = self.context.new_client_id();
             }
-            self.count(kind, &operations, &mut done);
+            self.update_stats(kind, &operations, &mut stats);
             for operation in operations {
-                self.note(operation, &mut seen, &mut done);
+                self.record(operation, &mut last_values, &mut stats);
             }
-            if rng.permille(self.plan.reconnect_per_mille.into()) {
+            if rng.permille(self.options.reconnect_per_mille.into()) {
                 client = self.connect().await;
             }
             tokio::select! {
                 () = self.stop.cancelled() => break,
-                () = self.pace.wait(began, think) => {}
+                () = self.rate_limiter.wait(started, think_time) => {}
             }
         }
-        done
+        stats
     }
 
     /// Does one thing; gives what there is to write down: one operation for each key that it was about.
-    async fn one(
+    async fn run_one_op(
         &self,
         client: &Client,
-        who: u64,
-        at: u64,
-        seen: &Seen,
+        client_id: u64,
+        op_index: u64,
+        last_values: &LastValues,
         rng: &Rng,
-    ) -> (Kind, Vec<Operation>) {
-        let (plan, stopwatch) = (&self.plan, self.site.stopwatch());
+    ) -> (OpKind, Vec<Operation>) {
+        let (options, stopwatch) = (&self.options, self.context.stopwatch());
         // The worker's number, since the ids of logical clients depend on the order of events.
-        let token = format!("{}{}.{at}", plan.prefix, self.number);
-        let hasty = rng.permille(plan.hasty_per_mille.into()).then(|| rng.duration(plan.hasty.clone()));
-        let timeout = hasty.map_or(client.timeout(), |timeout| timeout.max(Duration::from_micros(100)));
+        let token = format!("{}{}.{op_index}", options.prefix, self.number);
+        let short_timeout = rng
+            .permille(options.short_timeout_per_mille.into())
+            .then(|| rng.duration(options.short_timeout.clone()));
+        let timeout =
+            short_timeout.map_or(client.timeout(), |timeout| timeout.max(Duration::from_micros(100)));
         let client = &client.with_timeout(timeout);
-        if rng.permille(plan.scan_per_mille.into()) {
-            let (row, page) = (self.keys.row(rng), rng.within(1..6));
-            let page = usize::try_from(page).unwrap_or(1);
-            return (Kind::Scan, scan(client, &self.site, row, page).await);
+        if rng.permille(options.scan_per_mille.into()) {
+            let (range, page_size) = (self.keys.random_range(rng), rng.within(1..6));
+            let page_size = usize::try_from(page_size).unwrap_or(1);
+            return (OpKind::Scan, scan(client, &self.context, range, page_size).await);
         }
-        if rng.permille(plan.expire_per_mille.into()) {
-            let key = self.keys.expiring();
-            return (Kind::Expiring, vec![expire(client, stopwatch, who, &key.name, &token, rng).await]);
+        if rng.permille(options.expire_per_mille.into()) {
+            let key = self.keys.ttl_key();
+            return (
+                OpKind::Ttl,
+                vec![execute_ttl_op(client, stopwatch, client_id, &key.name, &token, rng).await],
+            );
         }
-        let key = self.keys.draw(rng);
-        if rng.permille(plan.batch_per_mille.into()) {
-            let mates = self.keys.mates(&key, client.directory().shards, rng);
-            let asked = actions(plan, [vec![key], mates].concat(), &token, seen, rng);
-            return (Kind::Batch, together(client, stopwatch, who, asked).await);
+        let key = self.keys.random_key(rng);
+        if rng.permille(options.batch_per_mille.into()) {
+            let same_shard_keys = self.keys.same_shard_keys(&key, client.registry().shards, rng);
+            let batch =
+                random_batch(options, [vec![key], same_shard_keys].concat(), &token, last_values, rng);
+            return (OpKind::Batch, execute_batch(client, stopwatch, client_id, batch).await);
         }
-        let action = action(plan, &key, &token, seen, rng);
-        (Kind::Single, vec![operate(client, stopwatch, who, &key.name, action).await])
+        let action = random_action(options, &key, &token, last_values, rng);
+        (OpKind::Single, vec![execute(client, stopwatch, client_id, &key.name, action).await])
     }
 
     /// Tries until it is told to stop.
     async fn connect(&self) -> Option<Client> {
         loop {
-            let connecting = Box::pin(self.site.connect(self.plan.first + self.number));
+            let connecting = Box::pin(self.context.connect(self.options.first_client + self.number));
             let connected = tokio::select! {
                 () = self.stop.cancelled() => return None,
                 connected = connecting => connected,
@@ -121,39 +130,40 @@ impl Worker {
     }
 
     /// However many keys it was about, it counts once.
-    fn count(&self, kind: Kind, operations: &[Operation], done: &mut Done) {
+    fn update_stats(&self, kind: OpKind, operations: &[Operation], stats: &mut WorkloadStats) {
         if !operations.iter().any(is_ok) {
-            let count = if operations.iter().any(is_unknown) { &mut done.unknown } else { &mut done.failed };
+            let count =
+                if operations.iter().any(is_unknown) { &mut stats.unknown } else { &mut stats.failed };
             *count += 1;
             return;
         }
-        done.ok += 1;
+        stats.ok += 1;
         self.acks.send_modify(|acks| *acks += 1);
         match kind {
-            Kind::Scan => done.mark("scans"),
-            Kind::Batch if !operations.iter().all(is_ok) => done.mark("batches_undone"),
-            Kind::Batch if operations.len() > 1 => done.mark("batches_done"),
-            Kind::Batch | Kind::Expiring | Kind::Single => {}
+            OpKind::Scan => stats.increment("scans"),
+            OpKind::Batch if !operations.iter().all(is_ok) => stats.increment("batches_undone"),
+            OpKind::Batch if operations.len() > 1 => stats.increment("batches_done"),
+            OpKind::Batch | OpKind::Ttl | OpKind::Single => {}
         }
     }
 
     /// Writes an operation down, and remembers what it told.
-    fn note(&self, operation: Operation, seen: &mut Seen, done: &mut Done) {
-        if seen.is_expired(&operation) {
-            done.mark("expired");
+    fn record(&self, operation: Operation, last_values: &mut LastValues, stats: &mut WorkloadStats) {
+        if last_values.is_expired(&operation) {
+            stats.increment("expired");
         }
-        seen.note(&operation);
-        let end = end(&operation, &self.site);
-        for operation in [operation].into_iter().chain(end) {
-            self.site.sink().put(Line::Op(operation));
+        last_values.observe(&operation);
+        let expiry = expiry_operation(&operation, &self.context);
+        for operation in [operation].into_iter().chain(expiry) {
+            self.context.sink().put(HistoryLine::Op(operation));
         }
     }
 }
 
 fn is_ok(operation: &Operation) -> bool {
-    matches!(operation.outcome, Outcome::Ok(_))
+    matches!(operation.outcome, OpOutcome::Ok(_))
 }
 
 fn is_unknown(operation: &Operation) -> bool {
-    matches!(operation.outcome, Outcome::Unknown { .. })
+    matches!(operation.outcome, OpOutcome::Unknown { .. })
 }

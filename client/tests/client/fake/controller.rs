@@ -6,20 +6,21 @@ use std::sync::atomic::Ordering;
 
 use flotilla_proto::ctrl_v1::shard_ctrler_service_server::ShardCtrlerService;
 use flotilla_proto::ctrl_v1::{
-    AdminResponse, BeatRequest, BeatResponse, CancelMoveRequest, ChangeReplicasRequest, ConfigureRequest,
-    DrainRequest, GetCareRequest, GetCareResponse, GetStatusRequest, GetStatusResponse, HandOverRequest,
-    HandOverResponse, JoinRequest, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest, PlacedRequest,
-    PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest, QueryResponse, RegisterRequest,
-    ReportLoadsRequest, ReportLoadsResponse, ReportRequest, TransferLeaderRequest, UnlockRequest,
+    AdminResponse, CancelMoveRequest, ChangeReplicasRequest, ConfigureRequest, DrainRequest,
+    FinishReplicaChangeRequest, GetSchedulerStatusRequest, GetSchedulerStatusResponse, GetStatusRequest,
+    GetStatusResponse, JoinRequest, LeaveRequest, LockRequest, MoveManyRequest, MoveRequest,
+    NodeHeartbeatRequest, NodeHeartbeatResponse, PlanRebalanceRequest, PlanRebalanceResponse, QueryRequest,
+    QueryResponse, RegisterRequest, ReportLoadsRequest, ReportLoadsResponse, ReportRequest,
+    TransferLeaderRequest, TransferLocalLeaderRequest, TransferLocalLeaderResponse, UnlockRequest,
     WatchConfigRequest, WatchConfigResponse,
 };
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
-use super::{Service, State};
+use super::{FakeNodeState, FakeService};
 
-impl State {
+impl FakeNodeState {
     fn admin(&self, request_id: u64) -> Result<Response<AdminResponse>, Status> {
         let mut request_ids = self.request_ids.lock();
         request_ids.push(request_id);
@@ -28,35 +29,35 @@ impl State {
 }
 
 #[tonic::async_trait]
-impl ShardCtrlerService for Service {
+impl ShardCtrlerService for FakeService {
     type WatchConfigStream = Pin<Box<dyn Stream<Item = Result<WatchConfigResponse, Status>> + Send>>;
 
     async fn query(&self, request: Request<QueryRequest>) -> Result<Response<QueryResponse>, Status> {
-        self.0.admit(&request)?;
+        self.0.check_cluster(&request)?;
         self.0.queries.fetch_add(1, Ordering::SeqCst);
-        let QueryRequest { num, directory, .. } = request.into_inner();
-        let (latest, newest) = self.0.world.facts.borrow().clone();
+        let QueryRequest { num, registry, .. } = request.into_inner();
+        let (latest, newest) = self.0.cluster.topology.borrow().clone();
         let config = match num {
-            Some(num) if num != latest.num => self.0.world.old.lock().get(&num).cloned(),
+            Some(num) if num != latest.num => self.0.cluster.old_configs.lock().get(&num).cloned(),
             _ => Some(latest.clone()),
         };
-        let directory = directory.then_some(newest);
-        Ok(Response::new(QueryResponse { leader: None, config, latest: latest.num, oldest: 0, directory }))
+        let registry = registry.then_some(newest);
+        Ok(Response::new(QueryResponse { leader: None, config, latest: latest.num, oldest: 0, registry }))
     }
 
     async fn watch_config(
         &self,
         request: Request<WatchConfigRequest>,
     ) -> Result<Response<Self::WatchConfigStream>, Status> {
-        self.0.admit(&request)?;
-        if !self.0.world.pushes.load(Ordering::SeqCst) {
+        self.0.check_cluster(&request)?;
+        if !self.0.cluster.watch_enabled.load(Ordering::SeqCst) {
             return Err(Status::unavailable("not pushing"));
         }
-        let counted = Counted::new(&self.0.watchers);
-        let facts = WatchStream::new(self.0.world.facts.subscribe());
-        Ok(Response::new(Box::pin(facts.map(move |(config, directory)| {
-            let _ = &counted;
-            Ok(WatchConfigResponse { config: Some(config), directory: Some(directory) })
+        let guard = StreamGuard::new(&self.0.watchers);
+        let topology = WatchStream::new(self.0.cluster.topology.subscribe());
+        Ok(Response::new(Box::pin(topology.map(move |(config, registry)| {
+            let _ = &guard;
+            Ok(WatchConfigResponse { config: Some(config), registry: Some(registry) })
         }))))
     }
 
@@ -74,7 +75,7 @@ impl ShardCtrlerService for Service {
 
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<AdminResponse>, Status> {
         let LockRequest { request_id, lock } = request.into_inner();
-        self.0.again.lock().push(lock.is_some_and(|lock| lock.again));
+        self.0.lock_duplicate_flags.lock().push(lock.is_some_and(|lock| lock.maybe_duplicate));
         self.0.admin(request_id)
     }
 
@@ -116,7 +117,10 @@ impl ShardCtrlerService for Service {
         self.0.admin(request.into_inner().request_id)
     }
 
-    async fn placed(&self, _: Request<PlacedRequest>) -> Result<Response<AdminResponse>, Status> {
+    async fn finish_replica_change(
+        &self,
+        _: Request<FinishReplicaChangeRequest>,
+    ) -> Result<Response<AdminResponse>, Status> {
         Err(Status::internal("no test asks this"))
     }
 
@@ -127,15 +131,24 @@ impl ShardCtrlerService for Service {
         Err(Status::internal("no test asks this"))
     }
 
-    async fn hand_over(&self, _: Request<HandOverRequest>) -> Result<Response<HandOverResponse>, Status> {
+    async fn transfer_local_leader(
+        &self,
+        _: Request<TransferLocalLeaderRequest>,
+    ) -> Result<Response<TransferLocalLeaderResponse>, Status> {
         Err(Status::internal("no test asks this"))
     }
 
-    async fn beat(&self, _: Request<BeatRequest>) -> Result<Response<BeatResponse>, Status> {
+    async fn node_heartbeat(
+        &self,
+        _: Request<NodeHeartbeatRequest>,
+    ) -> Result<Response<NodeHeartbeatResponse>, Status> {
         Err(Status::internal("no test asks this"))
     }
 
-    async fn get_care(&self, _: Request<GetCareRequest>) -> Result<Response<GetCareResponse>, Status> {
+    async fn get_scheduler_status(
+        &self,
+        _: Request<GetSchedulerStatusRequest>,
+    ) -> Result<Response<GetSchedulerStatusResponse>, Status> {
         Err(Status::internal("no test asks this"))
     }
 
@@ -159,16 +172,16 @@ impl ShardCtrlerService for Service {
 }
 
 /// Counts the streams that are open.
-struct Counted(Arc<std::sync::atomic::AtomicUsize>);
+struct StreamGuard(Arc<std::sync::atomic::AtomicUsize>);
 
-impl Counted {
+impl StreamGuard {
     fn new(count: &Arc<std::sync::atomic::AtomicUsize>) -> Self {
         count.fetch_add(1, Ordering::SeqCst);
         Self(count.clone())
     }
 }
 
-impl Drop for Counted {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }

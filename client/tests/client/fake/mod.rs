@@ -11,7 +11,7 @@ use std::time::Duration;
 use flotilla_client::{Client, ClientError, ClientOptions};
 use flotilla_env::Environment;
 use flotilla_proto::ctrl_v1::{
-    AdminResponse, Directory, GroupRecord, NodeRecord, Replica, Response, ShardConfig,
+    AdminResponse, GroupRecord, NodeRecord, Registry, Replica, Response, ShardConfig,
     shard_ctrler_service_server::ShardCtrlerServiceServer,
 };
 use flotilla_proto::kv_v1::shard_kv_service_server::ShardKvServiceServer;
@@ -29,53 +29,53 @@ pub const SHARDS: u32 = 8;
 pub const TIME_MS: u64 = 1_900_000_000_000;
 
 /// What a fake does with an operation.
-pub enum Act {
+pub enum Behavior {
     Reply(Reply),
     /// Replies after a while.
-    After(Duration, Reply),
+    ReplyAfter(Duration, Reply),
     /// Answers with the tag of the operation and no reply.
-    Empty,
+    EmptyReply,
     /// Breaks the stream.
-    Cut,
+    BreakStream,
     /// Never answers.
-    Never,
+    Hang,
 }
 
 /// Decides what to do with a node's how-manieth operation, from 0.
-pub type Handler = Box<dyn Fn(usize, &CommandRequest) -> Act + Send + Sync>;
+pub type Handler = Box<dyn Fn(usize, &CommandRequest) -> Behavior + Send + Sync>;
 /// Decides on a node's how-manieth admin request, from 0, with its request id.
 pub type AdminHandler = Box<dyn Fn(usize, u64) -> Result<AdminResponse, Status> + Send + Sync>;
 
 /// What all fakes know.
-pub struct World {
-    pub cluster: ClusterId,
-    pub facts: watch::Sender<(ShardConfig, Directory)>,
-    pub old: Mutex<BTreeMap<u64, ShardConfig>>,
+pub struct FakeCluster {
+    pub id: ClusterId,
+    pub topology: watch::Sender<(ShardConfig, Registry)>,
+    pub old_configs: Mutex<BTreeMap<u64, ShardConfig>>,
     /// What scans read.
     pub rows: Mutex<BTreeMap<Bytes, Bytes>>,
     /// Who pushes configurations, rather than being asked.
-    pub pushes: AtomicBool,
+    pub watch_enabled: AtomicBool,
 }
 
 /// One fake node.
-pub struct Node {
+pub struct FakeNode {
     pub id: u64,
     pub address: String,
-    pub state: Arc<State>,
+    pub state: Arc<FakeNodeState>,
 }
 
 /// What a fake node serves.
-pub struct Service(pub Arc<State>);
+pub struct FakeService(pub Arc<FakeNodeState>);
 
 /// What a fake node remembers.
-pub struct State {
-    pub world: Arc<World>,
+pub struct FakeNodeState {
+    pub cluster: Arc<FakeCluster>,
     pub handler: Mutex<Handler>,
     pub admin: Mutex<AdminHandler>,
-    pub seen: Mutex<Vec<CommandRequest>>,
+    pub received: Mutex<Vec<CommandRequest>>,
     pub request_ids: Mutex<Vec<u64>>,
     /// Of each request for a lock: whether it was sent before.
-    pub again: Mutex<Vec<bool>>,
+    pub lock_duplicate_flags: Mutex<Vec<bool>>,
     /// How many stream messages came.
     pub messages: AtomicUsize,
     pub in_flight: AtomicUsize,
@@ -87,76 +87,76 @@ pub struct State {
     /// Never answers them.
     pub hangs_in_scans: AtomicBool,
     /// The groups that it says it leads, ...
-    pub led: Mutex<Vec<u64>>,
+    pub led_gids: Mutex<Vec<u64>>,
     /// ... and how often it was asked.
-    pub asked_for_led: AtomicUsize,
+    pub list_leaders_calls: AtomicUsize,
     pub queries: AtomicUsize,
     /// Watch streams that are open.
     pub watchers: Arc<AtomicUsize>,
 }
 
-impl World {
+impl FakeCluster {
     pub fn new() -> Arc<Self> {
-        Self::of(CLUSTER)
+        Self::with_id(CLUSTER)
     }
 
-    pub fn of(cluster: ClusterId) -> Arc<Self> {
-        let directory =
-            Directory { revision: 1, cluster: cluster.to_string(), shards: SHARDS, ..Directory::default() };
+    pub fn with_id(id: ClusterId) -> Arc<Self> {
+        let registry =
+            Registry { revision: 1, cluster: id.to_string(), shards: SHARDS, ..Registry::default() };
         let config = ShardConfig { num: 0, shards: vec![0; SHARDS as usize] };
         Arc::new(Self {
-            cluster,
-            facts: watch::Sender::new((config, directory)),
-            old: Mutex::default(),
+            id,
+            topology: watch::Sender::new((config, registry)),
+            old_configs: Mutex::default(),
             rows: Mutex::default(),
-            pushes: AtomicBool::new(true),
+            watch_enabled: AtomicBool::new(true),
         })
     }
 
     /// The next configuration: all shards to one group.
-    pub fn give_all_to(&self, gid: u64) {
-        self.facts.send_modify(|(config, _)| {
-            self.old.lock().insert(config.num, config.clone());
+    pub fn assign_all_shards(&self, gid: u64) {
+        self.topology.send_modify(|(config, _)| {
+            self.old_configs.lock().insert(config.num, config.clone());
             *config = ShardConfig { num: config.num + 1, shards: vec![gid; SHARDS as usize] };
         });
     }
 
     /// A group on these nodes.
-    pub fn group(&self, gid: u64, nodes: &[&Node]) {
-        self.facts.send_modify(|(config, directory)| {
+    pub fn add_group(&self, gid: u64, nodes: &[&FakeNode]) {
+        self.topology.send_modify(|(config, registry)| {
             let replicas = nodes.iter().map(|node| Replica { node: node.id, member: node.id, disk: node.id });
-            directory.groups.push(GroupRecord {
+            registry.groups.push(GroupRecord {
                 gid,
                 incarnation: config.num,
                 replicas: replicas.collect(),
                 initialised: true,
                 ..GroupRecord::default()
             });
-            directory.revision += 1;
+            registry.revision += 1;
         });
     }
 
     /// Registers a node that nobody serves.
-    pub fn node(&self, id: u64, address: &str) {
-        self.facts.send_modify(|(_, directory)| {
+    pub fn register_node(&self, id: u64, address: &str) {
+        self.topology.send_modify(|(_, registry)| {
             let record =
                 NodeRecord { node: id, address: address.to_owned(), disk: id, ..NodeRecord::default() };
-            directory.nodes.push(record);
-            directory.revision += 1;
+            registry.nodes.push(record);
+            registry.revision += 1;
         });
     }
 
     /// Starts a node that answers every operation with success.
-    pub async fn start(self: &Arc<Self>, id: u64) -> Node {
-        let state = Arc::new(State {
-            world: self.clone(),
-            handler: Mutex::new(Box::new(|_, command| Act::Reply(ok(command)))),
+    pub async fn start_node(self: &Arc<Self>, id: u64) -> FakeNode {
+        let state = Arc::new(FakeNodeState {
+            cluster: self.clone(),
+            handler: Mutex::new(Box::new(|_, command| Behavior::Reply(ok(command)))),
             admin: Mutex::new(Box::new(|_, _| {
                 Ok(AdminResponse { leader: None, response: Some(Response::ok()) })
             })),
-            seen: Mutex::default(),
+            received: Mutex::default(),
             request_ids: Mutex::default(),
-            again: Mutex::default(),
+            lock_duplicate_flags: Mutex::default(),
             messages: AtomicUsize::new(0),
             in_flight: AtomicUsize::new(0),
             in_flight_max: AtomicUsize::new(0),
@@ -164,45 +164,45 @@ impl World {
             scans: AtomicUsize::new(0),
             refuses_scans: AtomicBool::new(false),
             hangs_in_scans: AtomicBool::new(false),
-            led: Mutex::default(),
-            asked_for_led: AtomicUsize::new(0),
+            led_gids: Mutex::default(),
+            list_leaders_calls: AtomicUsize::new(0),
             queries: AtomicUsize::new(0),
             watchers: Arc::default(),
         });
         let env = Environment::real();
         let listener = env.network.listen("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = listener.address().to_string();
-        let kv = ShardKvServiceServer::new(Service(state.clone()))
+        let kv = ShardKvServiceServer::new(FakeService(state.clone()))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let routes = Routes::new(kv).add_service(ShardCtrlerServiceServer::new(Service(state.clone())));
+        let routes = Routes::new(kv).add_service(ShardCtrlerServiceServer::new(FakeService(state.clone())));
         let stop = env.spawner.token().clone();
         env.spawner.spawn(async move { listener.serve(routes, stop).await.unwrap() });
-        self.node(id, &address);
-        Node { id, address, state }
+        self.register_node(id, &address);
+        FakeNode { id, address, state }
     }
 
     /// One node with one group that owns everything.
-    pub async fn single() -> (Arc<Self>, Node) {
-        let world = Self::new();
-        let node = world.start(1).await;
-        world.group(1, &[&node]);
-        world.give_all_to(1);
-        (world, node)
+    pub async fn single() -> (Arc<Self>, FakeNode) {
+        let cluster = Self::new();
+        let node = cluster.start_node(1).await;
+        cluster.add_group(1, &[&node]);
+        cluster.assign_all_shards(1);
+        (cluster, node)
     }
 
     /// Two nodes with a group each, of the same number. Who owns the shards is still to be said.
-    pub async fn pair() -> (Arc<Self>, Node, Node) {
-        let world = Self::new();
-        let (one, two) = (world.start(1).await, world.start(2).await);
-        world.group(1, &[&one]);
-        world.group(2, &[&two]);
-        (world, one, two)
+    pub async fn pair() -> (Arc<Self>, FakeNode, FakeNode) {
+        let cluster = Self::new();
+        let (one, two) = (cluster.start_node(1).await, cluster.start_node(2).await);
+        cluster.add_group(1, &[&one]);
+        cluster.add_group(2, &[&two]);
+        (cluster, one, two)
     }
 }
 
-impl Node {
-    pub fn on(&self, handler: impl Fn(usize, &CommandRequest) -> Act + Send + Sync + 'static) {
+impl FakeNode {
+    pub fn on_command(&self, handler: impl Fn(usize, &CommandRequest) -> Behavior + Send + Sync + 'static) {
         *self.state.handler.lock() = Box::new(handler);
     }
 
@@ -213,8 +213,8 @@ impl Node {
         *self.state.admin.lock() = Box::new(handler);
     }
 
-    pub fn seen(&self) -> Vec<CommandRequest> {
-        self.state.seen.lock().clone()
+    pub fn received(&self) -> Vec<CommandRequest> {
+        self.state.received.lock().clone()
     }
 
     pub fn hint(&self, gid: u64) -> Hint {
@@ -222,10 +222,10 @@ impl Node {
     }
 }
 
-impl State {
+impl FakeNodeState {
     /// Whether this request may be served: it names no other cluster.
-    pub fn admit<T>(&self, request: &tonic::Request<T>) -> Result<(), Status> {
-        let ours = self.world.cluster.to_string();
+    pub fn check_cluster<T>(&self, request: &tonic::Request<T>) -> Result<(), Status> {
+        let ours = self.cluster.id.to_string();
         match request.metadata().get("flotilla-cluster-id") {
             Some(theirs) if theirs.to_str().is_ok_and(|theirs| theirs != ours) => {
                 Err(Status::failed_precondition(format!("wrong cluster: this is {ours}")))
@@ -234,12 +234,12 @@ impl State {
         }
     }
 
-    pub fn enter(&self) {
+    pub fn begin_op(&self) {
         let now = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
         self.in_flight_max.fetch_max(now, Ordering::SeqCst);
     }
 
-    pub fn leave(&self) {
+    pub fn end_op(&self) {
         self.in_flight.fetch_sub(1, Ordering::SeqCst);
     }
 }
@@ -262,11 +262,11 @@ pub fn now_ms() -> u64 {
     Environment::real().clock.now_ms()
 }
 
-pub async fn connect(nodes: &[&Node]) -> Client {
+pub async fn connect(nodes: &[&FakeNode]) -> Client {
     try_connect(options(nodes)).await.unwrap()
 }
 
-pub fn options(nodes: &[&Node]) -> ClientOptions {
+pub fn options(nodes: &[&FakeNode]) -> ClientOptions {
     ClientOptions::new(nodes.iter().map(|node| node.address.clone())).timeout(Duration::from_secs(5))
 }
 

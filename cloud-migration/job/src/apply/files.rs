@@ -3,149 +3,150 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::apply::{Done, check_alive, check_owner, event, find, freeze, save};
-use crate::command::{Assign, Command, FileDumped, FilesPlanned, Planned};
-use crate::file::{Dumped, File, Stage};
+use crate::apply::{ApplyResult, check_active, check_owner, find_job, freeze, log_event, save_job};
+use crate::command::{Assign, Command, FileDumped, FilePlan, FilesPlanned};
+use crate::file::{DumpFile, FileMeta, FileStage};
+use crate::job::{Job, JobGroup, JobTotals};
 use crate::limits;
-use crate::record::{Group, Record, Totals};
-use crate::refusal::{Refusal, Stop, Why, ensure};
-use crate::state::State;
+use crate::refusal::{CommandError, Refusal, RefusalKind, ensure};
+use crate::state::JobState;
 use crate::store::JobStore;
 
 /// A node dumps a group from now on. Answers the assignment's number.
-pub(super) fn assign(record: &mut Record, epoch: u64, assign: &Assign, now_ms: u64) -> Result<u64, Refusal> {
-    check_owner(record, epoch)?;
-    if !matches!(record.state(), State::Dump | State::Upload) {
-        return Err(Refusal::refused(format!(
-            "state: {} assigns nothing; dump and upload do",
-            record.state()
-        )));
+pub(super) fn assign(job: &mut Job, epoch: u64, assign: &Assign, now_ms: u64) -> Result<u64, Refusal> {
+    check_owner(job, epoch)?;
+    if !matches!(job.state(), JobState::Dump | JobState::Upload) {
+        return Err(Refusal::refused(format!("state: {} assigns nothing; dump and upload do", job.state())));
     }
-    let group = freeze::group_mut(record, assign.gid)?;
-    if group.assignment != assign.after {
-        return Err(Refusal::new(Why::Fenced, format!("after: assignment {} is over", assign.after)));
+    let group = freeze::group_mut(job, assign.gid)?;
+    if group.assignment != assign.previous_assignment {
+        return Err(Refusal::new(
+            RefusalKind::Fenced,
+            format!("after: assignment {} is over", assign.previous_assignment),
+        ));
     }
     if !group.readers().any(|node| node == assign.node) {
         let message =
             format!("node: node {} cannot read what was pinned of group {}", assign.node, assign.gid);
-        return Err(Refusal::new(Why::NotFound, message));
+        return Err(Refusal::new(RefusalKind::NotFound, message));
     }
     group.node = assign.node;
     group.assignment += 1;
     let number = group.assignment;
-    event(record, now_ms, format!("node {} dumps and sends group {}", assign.node, assign.gid));
+    log_event(job, now_ms, format!("node {} dumps and sends group {}", assign.node, assign.gid));
     Ok(number.into())
 }
 
 /// Refuses unless the migration is not over and the command comes from the node assigned to the group.
-pub(super) fn check_assigned(record: &Record, gid: u64, assignment: u64) -> Result<(), Refusal> {
-    check_alive(record)?;
-    let id = record.id;
-    let missing = || Refusal::new(Why::NotFound, format!("gid: group {gid} is not part of migration {id}"));
-    let group = record.group(gid).ok_or_else(missing)?;
+pub(super) fn check_assigned(job: &Job, gid: u64, assignment: u64) -> Result<(), Refusal> {
+    check_active(job)?;
+    let id = job.id;
+    let missing =
+        || Refusal::new(RefusalKind::NotFound, format!("gid: group {gid} is not part of migration {id}"));
+    let group = job.group(gid).ok_or_else(missing)?;
     if u64::from(group.assignment) == assignment && group.node != 0 {
         return Ok(());
     }
     let message =
         format!("epoch: assignment {assignment} of group {gid} is over; it is at {}", group.assignment);
-    Err(Refusal::new(Why::Fenced, message))
+    Err(Refusal::new(RefusalKind::Fenced, message))
 }
 
 /// Files of a group are cut. Repeated, it changes nothing: `from` says where the plan stood. Without files it only says that the group is pinned.
-pub(super) fn planned(
+pub(super) fn record_planned_files(
     store: &mut impl JobStore,
     command: &Command,
     plan: &FilesPlanned,
     now_ms: u64,
-) -> Result<Done, Stop> {
-    let mut record = find(store, command.id)?;
-    check_assigned(&record, plan.gid, command.epoch)?;
-    let group = record.group(plan.gid).cloned().unwrap_or_default();
-    let done = Done { id: command.id, ..Done::default() };
-    let is_repeated = group.planned_all || plan.from < group.planned;
+) -> Result<ApplyResult, CommandError> {
+    let mut job = find_job(store, command.id)?;
+    check_assigned(&job, plan.gid, command.epoch)?;
+    let group = job.group(plan.gid).cloned().unwrap_or_default();
+    let result = ApplyResult { id: command.id, ..ApplyResult::default() };
+    let is_repeated = group.plan_complete || plan.offset < group.files_planned;
     if is_repeated {
-        return Ok(done);
+        return Ok(result);
     }
-    check_plan(&record, &group, plan)?;
-    let (folder, mut totals) = (record.folder(), record.totals());
+    check_plan(&job, &group, plan)?;
+    let (dir, mut totals) = (job.directory(), job.totals());
     for planned in &plan.files {
-        let file = cut_file(&folder, plan.gid, totals.files, planned);
-        record.plan_digest = crc32c::crc32c_append(record.plan_digest, &file.encode_to_vec());
+        let file = new_file(&dir, plan.gid, totals.files, planned);
+        job.plan_digest = crc32c::crc32c_append(job.plan_digest, &file.encode_to_vec());
         totals.files += 1;
         totals.bytes_planned = totals.bytes_planned.saturating_add(planned.bytes);
-        store.put_file(record.id, file);
+        store.put_file(job.id, file);
     }
-    record.totals = Some(totals);
-    let group = freeze::group_mut(&mut record, plan.gid)?;
-    group.planned += u32::try_from(plan.files.len()).unwrap_or(u32::MAX);
-    (group.pinned, group.planned_all) = (true, plan.last);
-    save(store, record, now_ms);
-    Ok(done)
+    job.totals = Some(totals);
+    let group = freeze::group_mut(&mut job, plan.gid)?;
+    group.files_planned += u32::try_from(plan.files.len()).unwrap_or(u32::MAX);
+    (group.pinned, group.plan_complete) = (true, plan.last);
+    save_job(store, job, now_ms);
+    Ok(result)
 }
 
-fn check_plan(record: &Record, group: &Group, plan: &FilesPlanned) -> Result<(), Refusal> {
-    if record.state() != State::Dump {
-        return Err(Refusal::refused(format!("state: {} plans nothing; dump does", record.state())));
+fn check_plan(job: &Job, group: &JobGroup, plan: &FilesPlanned) -> Result<(), Refusal> {
+    if job.state() != JobState::Dump {
+        return Err(Refusal::refused(format!("state: {} plans nothing; dump does", job.state())));
     }
-    ensure(plan.from == group.planned, || {
-        format!("from: {} files are planned, not {}", group.planned, plan.from)
+    ensure(plan.offset == group.files_planned, || {
+        format!("from: {} files are planned, not {}", group.files_planned, plan.offset)
     })?;
-    let (count, most) = (plan.files.len(), limits::FILES_PER_COMMAND_MAX);
-    ensure(count <= most, || format!("files: {count} in one command, the limit is {most}; send several"))?;
+    let (count, max) = (plan.files.len(), limits::FILES_PER_COMMAND_MAX);
+    ensure(count <= max, || format!("files: {count} in one command, the limit is {max}; send several"))?;
     let position_ok = |at: &Bytes| at.len() <= limits::POSITION_BYTES_MAX;
     for file in &plan.files {
-        ensure(file.shard < record.shards, || format!("files: shard {} does not exist", file.shard))?;
+        ensure(file.shard < job.shards, || format!("files: shard {} does not exist", file.shard))?;
         ensure(position_ok(&file.begin) && position_ok(&file.end), || {
             format!("files: a position is longer than {} bytes", limits::POSITION_BYTES_MAX)
         })?;
     }
-    let total = record.totals().files as usize + count;
+    let total = job.totals().files as usize + count;
     if total > limits::FILES_MAX as usize {
         let message = format!(
             "files: {total} are more than the limit of {}; choose a larger file_bytes",
             limits::FILES_MAX
         );
-        return Err(Refusal::new(Why::TooMany, message));
+        return Err(Refusal::new(RefusalKind::TooMany, message));
     }
     Ok(())
 }
 
-fn cut_file(folder: &str, gid: u64, index: u32, planned: &Planned) -> File {
-    File {
+fn new_file(dir: &str, gid: u64, index: u32, planned: &FilePlan) -> DumpFile {
+    DumpFile {
         index,
         gid,
         shard: planned.shard,
-        piece: planned.piece,
+        file_number: planned.file_number,
         begin: planned.begin.clone(),
         end: planned.end.clone(),
         planned_bytes: planned.bytes,
-        key: File::key_of(folder, gid, planned.shard, planned.piece),
-        ..File::default()
+        key: DumpFile::object_key(dir, gid, planned.shard, planned.file_number),
+        ..DumpFile::default()
     }
 }
 
 /// A file is made. Whoever makes it again, on any replica, must get the very same.
-pub(super) fn dumped(
+pub(super) fn record_dumped_file(
     store: &mut impl JobStore,
     command: &Command,
-    made: &FileDumped,
+    report: &FileDumped,
     now_ms: u64,
-) -> Result<Done, Stop> {
-    let mut record = find(store, command.id)?;
-    let mut file = file_of(store, &record, command.epoch, made.file)?;
-    if !matches!(record.state(), State::Dump | State::Upload) {
+) -> Result<ApplyResult, CommandError> {
+    let mut job = find_job(store, command.id)?;
+    let mut file = assigned_file(store, &job, command.epoch, report.file)?;
+    if !matches!(job.state(), JobState::Dump | JobState::Upload) {
         return Err(
-            Refusal::refused(format!("state: {} dumps nothing; dump and upload do", record.state())).into()
+            Refusal::refused(format!("state: {} dumps nothing; dump and upload do", job.state())).into()
         );
     }
     let dumped =
-        made.dumped.clone().ok_or_else(|| Refusal::invalid("dumped: missing; say what the file holds"))?;
+        report.meta.clone().ok_or_else(|| Refusal::invalid("dumped: missing; say what the file holds"))?;
     ensure(
         matches!(dumped.md5.len(), 0 | 16) && dumped.blake3.len() == 32 && dumped.row_checksum.len() <= 64,
         || "dumped: md5 has 16 bytes or none, blake3 32, row_checksum at most 64".to_owned(),
     )?;
-    match &file.dumped {
-        Some(before) if *before != dumped => {
+    match &file.meta {
+        Some(previous) if *previous != dumped => {
             let message = format!(
                 "file {} came out otherwise than before: the replicas of group {} differ",
                 file.index, file.gid
@@ -153,17 +154,17 @@ pub(super) fn dumped(
             return Err(Refusal::refused(message).into());
         }
         Some(_) => {}
-        None => count_dumped(&mut record, &file, &dumped)?,
+        None => count_dumped(&mut job, &file, &dumped)?,
     }
-    file.dumped = Some(dumped);
-    file.stage = file.stage.max(Stage::Dumped.into());
-    file.made_under = u32::try_from(command.epoch).unwrap_or(0);
-    put_file(store, record, file, now_ms)
+    file.meta = Some(dumped);
+    file.stage = file.stage.max(FileStage::Dumped.into());
+    file.dump_assignment = u32::try_from(command.epoch).unwrap_or(0);
+    put_file(store, job, file, now_ms)
 }
 
-fn count_dumped(record: &mut Record, file: &File, dumped: &Dumped) -> Result<(), Refusal> {
-    freeze::group_mut(record, file.gid)?.dumped += 1;
-    let totals = record.totals.get_or_insert_with(Totals::default);
+fn count_dumped(job: &mut Job, file: &DumpFile, dumped: &FileMeta) -> Result<(), Refusal> {
+    freeze::group_mut(job, file.gid)?.files_dumped += 1;
+    let totals = job.totals.get_or_insert_with(JobTotals::default);
     totals.files_dumped += 1;
     totals.bytes_dumped = totals.bytes_dumped.saturating_add(file.planned_bytes);
     totals.bytes_files = totals.bytes_files.saturating_add(dumped.length);
@@ -172,34 +173,34 @@ fn count_dumped(record: &mut Record, file: &File, dumped: &Dumped) -> Result<(),
 }
 
 /// A file that the node under this assignment may speak of.
-pub(super) fn file_of(
+pub(super) fn assigned_file(
     store: &impl JobStore,
-    record: &Record,
+    job: &Job,
     assignment: u64,
     index: u32,
-) -> Result<File, Stop> {
-    check_alive(record)?;
+) -> Result<DumpFile, CommandError> {
+    check_active(job)?;
     let missing =
-        || Refusal::new(Why::NotFound, format!("file: migration {} has no file {index}", record.id));
-    let file = store.file(record.id, index)?.ok_or_else(missing)?;
-    check_assigned(record, file.gid, assignment)?;
+        || Refusal::new(RefusalKind::NotFound, format!("file: migration {} has no file {index}", job.id));
+    let file = store.file(job.id, index)?.ok_or_else(missing)?;
+    check_assigned(job, file.gid, assignment)?;
     Ok(file)
 }
 
 /// Writes a file, if it changed, and its record.
 pub(super) fn put_file(
     store: &mut impl JobStore,
-    mut record: Record,
-    file: File,
+    mut job: Job,
+    file: DumpFile,
     now_ms: u64,
-) -> Result<Done, Stop> {
-    let done = Done { id: record.id, ..Done::default() };
-    if store.file(record.id, file.index)?.as_ref() == Some(&file) {
-        return Ok(done);
+) -> Result<ApplyResult, CommandError> {
+    let result = ApplyResult { id: job.id, ..ApplyResult::default() };
+    if store.file(job.id, file.index)?.as_ref() == Some(&file) {
+        return Ok(result);
     }
-    store.put_file(record.id, file);
+    store.put_file(job.id, file);
     // A watcher of the record must see that a file changed, also where no sum did.
-    record.revision += 1;
-    save(store, record, now_ms);
-    Ok(done)
+    job.revision += 1;
+    save_job(store, job, now_ms);
+    Ok(result)
 }

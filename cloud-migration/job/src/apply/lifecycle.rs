@@ -1,28 +1,32 @@
 //! How records come and go.
 
-use crate::apply::{Done, adopt, event};
+use crate::apply::{ApplyResult, log_event, reuse_dump};
 use crate::command::Create;
+use crate::job::Job;
 use crate::limits;
-use crate::options::{Options, Target};
-use crate::record::Record;
-use crate::refusal::{Refusal, Stop, Why};
-use crate::state::State;
+use crate::options::{JobOptions, JobTarget};
+use crate::refusal::{CommandError, Refusal, RefusalKind};
+use crate::state::JobState;
 use crate::store::JobStore;
 
 /// A new migration, if no other one is going on.
-pub(super) fn create(store: &mut impl JobStore, wish: &Create, now_ms: u64) -> Result<Done, Stop> {
+pub(super) fn create(
+    store: &mut impl JobStore,
+    request: &Create,
+    now_ms: u64,
+) -> Result<ApplyResult, CommandError> {
     let missing = || Refusal::invalid("target: missing; name where the migration goes");
-    let target = wish.target.clone().ok_or_else(missing)?;
-    target.check()?;
-    let options = wish.options.clone().unwrap_or_default().filled();
-    options.check()?;
-    begin(store, target, options, None, now_ms)
+    let target = request.target.clone().ok_or_else(missing)?;
+    target.validate()?;
+    let options = request.options.clone().unwrap_or_default().with_defaults();
+    options.validate()?;
+    start_job(store, target, options, None, now_ms)
 }
 
 /// The same again, as a new migration: nothing leaves a terminal state.
-pub(super) fn retry(store: &mut impl JobStore, id: u64, now_ms: u64) -> Result<Done, Stop> {
-    let old = super::find(store, id)?;
-    if !matches!(old.state(), State::Error | State::Cancelled) {
+pub(super) fn retry(store: &mut impl JobStore, id: u64, now_ms: u64) -> Result<ApplyResult, CommandError> {
+    let old = super::find_job(store, id)?;
+    if !matches!(old.state(), JobState::Error | JobState::Cancelled) {
         let message = format!(
             "id: migration {id} is {}; only one that failed or was cancelled is retried",
             old.state()
@@ -31,51 +35,52 @@ pub(super) fn retry(store: &mut impl JobStore, id: u64, now_ms: u64) -> Result<D
     }
     let target = old.target.clone().unwrap_or_default();
     let options = old.options.clone().unwrap_or_default();
-    begin(store, target, options, Some(&old), now_ms)
+    start_job(store, target, options, Some(&old), now_ms)
 }
 
 /// Removes a record that nobody has anything to do for; by force also another one that is over. What was to be tidied up
 /// then stays behind: groups thaw by themselves, nodes that come back remove their files, and what is in the store a
 /// search for orphans finds.
-pub(super) fn forget(store: &mut impl JobStore, id: u64, force: bool) -> Result<Done, Stop> {
-    let record = super::find(store, id)?;
-    if !record.state().is_terminal() {
-        let message = format!("id: migration {id} is not over ({}); cancel it first", record.state());
+pub(super) fn forget(store: &mut impl JobStore, id: u64, force: bool) -> Result<ApplyResult, CommandError> {
+    let job = super::find_job(store, id)?;
+    if !job.state().is_terminal() {
+        let message = format!("id: migration {id} is not over ({}); cancel it first", job.state());
         return Err(Refusal::refused(message).into());
     }
-    if record.cleanup_pending() && !force {
-        let left = crate::view::pending(&record).join("; ");
+    if job.is_cleanup_pending() && !force {
+        let pending = crate::view::describe_pending_cleanup(&job).join("; ");
         let message = format!(
-            "id: migration {id} is to be tidied up yet: {left}; retry when status shows nothing, or leave that behind by force"
+            "id: migration {id} is to be tidied up yet: {pending}; retry when status shows nothing, or leave that behind by force"
         );
         return Err(Refusal::refused(message).into());
     }
-    store.remove(id);
-    Ok(Done { id, ..Done::default() })
+    store.remove_job(id);
+    Ok(ApplyResult { id, ..ApplyResult::default() })
 }
 
-fn begin(
+fn start_job(
     store: &mut impl JobStore,
-    target: Target,
-    options: Options,
-    retried: Option<&Record>,
+    target: JobTarget,
+    options: JobOptions,
+    retried: Option<&Job>,
     now_ms: u64,
-) -> Result<Done, Stop> {
-    if let Some(active) = store.records().values().find(|record| !record.state().is_terminal()) {
+) -> Result<ApplyResult, CommandError> {
+    if let Some(active) = store.jobs().values().find(|job| !job.state().is_terminal()) {
         let (id, state) = (active.id, active.state());
         let message = format!("migration {id} is not over ({state}); wait for it, or cancel it");
-        return Err(Refusal::new(Why::Conflict(id), message).into());
+        return Err(Refusal::new(RefusalKind::Conflict(id), message).into());
     }
-    super::restoring::check_none_open(store)?;
+    super::restore::check_no_open_restore(store)?;
     // Before room is made: it may be the oldest.
-    let dump = retried.filter(|old| old.kept).map(|old| adopt::files(store, old)).transpose()?;
-    make_room(store)?;
+    let dump =
+        retried.filter(|old| old.files_kept).map(|old| reuse_dump::reusable_files(store, old)).transpose()?;
+    evict_oldest_job(store)?;
     let cluster = store.cluster();
     if cluster.groups.is_empty() {
         return Err(Refusal::refused("no group has joined: there is nothing to carry; join one first").into());
     }
-    let id = store.new_id();
-    let mut record = Record {
+    let id = store.next_job_id();
+    let mut job = Job {
         id,
         attempt: retried.map_or(1, |old| old.attempt.saturating_add(1)),
         retry_of: retried.map_or(0, |old| old.id),
@@ -84,30 +89,30 @@ fn begin(
         created_ms: now_ms,
         cluster: cluster.id,
         shards: cluster.shards,
-        ..Record::default()
+        ..Job::default()
     };
-    event(&mut record, now_ms, "created");
+    log_event(&mut job, now_ms, "created");
     if let Some((old, files)) = retried.zip(dump) {
-        adopt::take_over(store, &mut record, old, files, now_ms);
+        reuse_dump::inherit_dump(store, &mut job, old, files, now_ms);
     }
-    adopt::let_go(store, now_ms);
-    super::save(store, record, now_ms);
-    Ok(Done { id, ..Done::default() })
+    reuse_dump::release_kept_dumps(store, now_ms);
+    super::save_job(store, job, now_ms);
+    Ok(ApplyResult { id, ..ApplyResult::default() })
 }
 
 /// The oldest record that nobody needs goes for the new one.
-fn make_room(store: &mut impl JobStore) -> Result<(), Refusal> {
-    if store.records().len() < limits::RECORDS_MAX {
+fn evict_oldest_job(store: &mut impl JobStore) -> Result<(), Refusal> {
+    if store.jobs().len() < limits::JOBS_MAX {
         return Ok(());
     }
-    let oldest = store.records().values().find(|record| !record.is_owed()).map(|record| record.id);
+    let oldest = store.jobs().values().find(|job| !job.has_pending_work()).map(|job| job.id);
     let full = || {
-        let most = limits::RECORDS_MAX;
+        let max = limits::JOBS_MAX;
         Refusal::new(
-            Why::TooMany,
-            format!("{most} migrations are still to be tidied up, which is the limit; see the list"),
+            RefusalKind::TooMany,
+            format!("{max} migrations are still to be tidied up, which is the limit; see the list"),
         )
     };
-    store.remove(oldest.ok_or_else(full)?);
+    store.remove_job(oldest.ok_or_else(full)?);
     Ok(())
 }

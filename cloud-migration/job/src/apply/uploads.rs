@@ -1,112 +1,124 @@
 //! Uploads: begun, their parts, and finished objects.
 
-use crate::apply::files::{file_of, put_file};
-use crate::apply::{Done, find, freeze, save};
+use crate::apply::files::{assigned_file, put_file};
+use crate::apply::{ApplyResult, find_job, freeze, save_job};
 use crate::command::{Command, FileDone, PartsDone, UploadCreated};
-use crate::file::{File, Stage, Upload};
+use crate::file::{DumpFile, FileStage, MultipartUpload};
+use crate::job::{Job, JobTotals};
 use crate::limits;
-use crate::record::{Record, Totals};
-use crate::refusal::{Refusal, Stop, Why, ensure};
-use crate::state::State;
+use crate::refusal::{CommandError, Refusal, RefusalKind, ensure};
+use crate::state::JobState;
 use crate::store::JobStore;
 
 /// A multipart upload was begun, or begun anew in place of one that the store lost. Its parts count from none.
-pub(super) fn created(
+pub(super) fn record_upload_created(
     store: &mut impl JobStore,
     command: &Command,
-    made: &UploadCreated,
+    report: &UploadCreated,
     now_ms: u64,
-) -> Result<Done, Stop> {
-    let (mut record, mut file) = uploading(store, command, made.file)?;
-    word("upload", &made.upload)?;
-    let before = file.upload.clone();
-    let known = before.as_ref().map_or("", |upload| &upload.id[..]);
-    if known == made.upload {
-        return Ok(Done { id: command.id, ..Done::default() });
+) -> Result<ApplyResult, CommandError> {
+    let (mut job, mut file) = uploadable_file(store, command, report.file)?;
+    check_token("upload", &report.upload)?;
+    let previous = file.upload.clone();
+    let current_id = previous.as_ref().map_or("", |upload| &upload.id[..]);
+    if current_id == report.upload {
+        return Ok(ApplyResult { id: command.id, ..ApplyResult::default() });
     }
-    if known != made.replaces {
-        return Err(
-            Refusal::new(Why::Fenced, "replaces: the file has another upload by now; read it again").into()
-        );
+    if current_id != report.replaces {
+        return Err(Refusal::new(
+            RefusalKind::Fenced,
+            "replaces: the file has another upload by now; read it again",
+        )
+        .into());
     }
-    let parts = part_count(length(&file), made.part_bytes)?;
-    if let Some(before) = before {
-        let lost = sent_bytes(store, &record, &file, &before)?;
-        let totals = record.totals.get_or_insert_with(Totals::default);
+    let parts = part_count(dumped_length(&file), report.part_bytes)?;
+    if let Some(previous) = previous {
+        let lost = sent_bytes(store, &job, &file, &previous)?;
+        let totals = job.totals.get_or_insert_with(JobTotals::default);
         totals.bytes_uploaded = totals.bytes_uploaded.saturating_sub(lost);
-        store.remove_parts(record.id, file.index)?;
+        store.remove_parts(job.id, file.index)?;
     }
-    file.upload = Some(Upload { id: made.upload.clone(), part_bytes: made.part_bytes, parts, parts_done: 0 });
-    put_file(store, record, file, now_ms)
+    file.upload = Some(MultipartUpload {
+        id: report.upload.clone(),
+        part_bytes: report.part_bytes,
+        parts,
+        parts_done: 0,
+    });
+    put_file(store, job, file, now_ms)
 }
 
 /// Parts were sent. Each counts once.
-pub(super) fn parts(
+pub(super) fn record_parts_done(
     store: &mut impl JobStore,
     command: &Command,
-    sent: &PartsDone,
+    report: &PartsDone,
     now_ms: u64,
-) -> Result<Done, Stop> {
-    let (mut record, mut file) = uploading(store, command, sent.file)?;
-    let (length, stage) = (length(&file), file.stage());
-    let upload = file.upload.as_mut().filter(|upload| upload.id == sent.upload);
-    let other = || Refusal::new(Why::Fenced, "upload: the file has another one by now; read it again");
-    let upload = upload.ok_or_else(other)?;
-    check_parts(upload, sent)?;
+) -> Result<ApplyResult, CommandError> {
+    let (mut job, mut file) = uploadable_file(store, command, report.file)?;
+    let (length, stage) = (dumped_length(&file), file.stage());
+    let upload = file.upload.as_mut().filter(|upload| upload.id == report.upload);
+    let fenced =
+        || Refusal::new(RefusalKind::Fenced, "upload: the file has another one by now; read it again");
+    let upload = upload.ok_or_else(fenced)?;
+    check_parts(upload, report)?;
     // A file whose object is there has been counted whole.
-    let counts = stage != Stage::Done;
-    for part in sent.parts.iter().filter(|_| counts) {
-        if store.part(record.id, sent.file, part.number)?.is_none() {
+    let should_count = stage != FileStage::Done;
+    for part in report.parts.iter().filter(|_| should_count) {
+        if store.part(job.id, report.file, part.number)?.is_none() {
             upload.parts_done += 1;
-            let totals = record.totals.get_or_insert_with(Totals::default);
+            let totals = job.totals.get_or_insert_with(JobTotals::default);
             totals.bytes_uploaded =
                 totals.bytes_uploaded.saturating_add(upload.part_length(part.number, length));
         }
-        store.put_part(record.id, sent.file, part.clone());
+        store.put_part(job.id, report.file, part.clone());
     }
-    put_file(store, record, file, now_ms)
+    put_file(store, job, file, now_ms)
 }
 
 /// The object is in the store, whole and with the right ETag.
-pub(super) fn done(
+pub(super) fn record_file_done(
     store: &mut impl JobStore,
     command: &Command,
-    done: &FileDone,
+    report: &FileDone,
     now_ms: u64,
-) -> Result<Done, Stop> {
-    let (mut record, mut file) = uploading(store, command, done.file)?;
-    word("etag", &done.etag)?;
-    if file.stage() == Stage::Done {
-        return Ok(Done { id: command.id, ..Done::default() });
+) -> Result<ApplyResult, CommandError> {
+    let (mut job, mut file) = uploadable_file(store, command, report.file)?;
+    check_token("etag", &report.etag)?;
+    if file.stage() == FileStage::Done {
+        return Ok(ApplyResult { id: command.id, ..ApplyResult::default() });
     }
     let sent = match file.upload.clone() {
-        Some(upload) => sent_bytes(store, &record, &file, &upload)?,
+        Some(upload) => sent_bytes(store, &job, &file, &upload)?,
         None => 0,
     };
-    let rest = length(&file).saturating_sub(sent);
-    freeze::group_mut(&mut record, file.gid)?.done += 1;
-    let totals = record.totals.get_or_insert_with(Totals::default);
+    let remaining = dumped_length(&file).saturating_sub(sent);
+    freeze::group_mut(&mut job, file.gid)?.files_done += 1;
+    let totals = job.totals.get_or_insert_with(JobTotals::default);
     totals.files_done += 1;
-    totals.bytes_uploaded = totals.bytes_uploaded.saturating_add(rest);
-    file.set_stage(Stage::Done);
-    file.etag.clone_from(&done.etag);
-    store.put_file(record.id, file);
-    save(store, record, now_ms);
-    Ok(Done { id: command.id, ..Done::default() })
+    totals.bytes_uploaded = totals.bytes_uploaded.saturating_add(remaining);
+    file.set_stage(FileStage::Done);
+    file.etag.clone_from(&report.etag);
+    store.put_file(job.id, file);
+    save_job(store, job, now_ms);
+    Ok(ApplyResult { id: command.id, ..ApplyResult::default() })
 }
 
 /// The record and a file that may be sent now.
-fn uploading(store: &impl JobStore, command: &Command, index: u32) -> Result<(Record, File), Stop> {
-    let record = find(store, command.id)?;
-    let file = file_of(store, &record, command.epoch, index)?;
-    if record.state() != State::Upload || file.dumped.is_none() {
-        return Err(Refusal::refused(format!("state: {} sends nothing; upload does", record.state())).into());
+fn uploadable_file(
+    store: &impl JobStore,
+    command: &Command,
+    index: u32,
+) -> Result<(Job, DumpFile), CommandError> {
+    let job = find_job(store, command.id)?;
+    let file = assigned_file(store, &job, command.epoch, index)?;
+    if job.state() != JobState::Upload || file.meta.is_none() {
+        return Err(Refusal::refused(format!("state: {} sends nothing; upload does", job.state())).into());
     }
-    Ok((record, file))
+    Ok((job, file))
 }
 
-fn length(file: &File) -> u64 {
-    file.dumped.as_ref().map_or(0, |dumped| dumped.length)
+fn dumped_length(file: &DumpFile) -> u64 {
+    file.meta.as_ref().map_or(0, |dumped| dumped.length)
 }
 
 fn part_count(length: u64, part_bytes: u64) -> Result<u32, Refusal> {
@@ -120,11 +132,11 @@ fn part_count(length: u64, part_bytes: u64) -> Result<u32, Refusal> {
     })
 }
 
-fn check_parts(upload: &Upload, sent: &PartsDone) -> Result<(), Refusal> {
-    let (count, most) = (sent.parts.len(), limits::PARTS_PER_COMMAND_MAX);
-    ensure(count <= most, || format!("parts: {count} in one command, the limit is {most}; send several"))?;
-    for part in &sent.parts {
-        word("etag", &part.etag)?;
+fn check_parts(upload: &MultipartUpload, report: &PartsDone) -> Result<(), Refusal> {
+    let (count, max) = (report.parts.len(), limits::PARTS_PER_COMMAND_MAX);
+    ensure(count <= max, || format!("parts: {count} in one command, the limit is {max}; send several"))?;
+    for part in &report.parts {
+        check_token("etag", &part.etag)?;
         ensure((1..=upload.parts).contains(&part.number), || {
             format!("parts: number {} is not in 1 to {}", part.number, upload.parts)
         })?;
@@ -132,19 +144,24 @@ fn check_parts(upload: &Upload, sent: &PartsDone) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn word(field: &str, text: &str) -> Result<(), Refusal> {
-    let most = limits::WORD_BYTES_MAX;
-    ensure((1..=most).contains(&text.len()), || format!("{field}: {} bytes, not 1 to {most}", text.len()))
+fn check_token(field: &str, text: &str) -> Result<(), Refusal> {
+    let max = limits::IDENTIFIER_BYTES_MAX;
+    ensure((1..=max).contains(&text.len()), || format!("{field}: {} bytes, not 1 to {max}", text.len()))
 }
 
 /// The bytes of the parts that are recorded.
-fn sent_bytes(store: &impl JobStore, record: &Record, file: &File, upload: &Upload) -> Result<u64, Stop> {
+fn sent_bytes(
+    store: &impl JobStore,
+    job: &Job,
+    file: &DumpFile,
+    upload: &MultipartUpload,
+) -> Result<u64, CommandError> {
     if upload.parts_done == 0 {
         return Ok(0);
     }
-    let whole = u64::from(upload.parts_done).saturating_mul(upload.part_bytes);
+    let full_parts_bytes = u64::from(upload.parts_done).saturating_mul(upload.part_bytes);
     // Only the last part is shorter than the others.
-    let last = upload.part_length(upload.parts, length(file));
-    let has_last = store.part(record.id, file.index, upload.parts)?.is_some();
-    Ok(if has_last { whole.saturating_sub(upload.part_bytes) + last } else { whole })
+    let last = upload.part_length(upload.parts, dumped_length(file));
+    let has_last = store.part(job.id, file.index, upload.parts)?.is_some();
+    Ok(if has_last { full_parts_bytes.saturating_sub(upload.part_bytes) + last } else { full_parts_bytes })
 }

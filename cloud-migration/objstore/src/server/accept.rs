@@ -31,55 +31,55 @@ use super::REQUEST_BYTES_MAX;
 /// The most connections at a time: a quarter of the files that a process may usually have open.
 const CONNECTIONS_MAX: usize = 256;
 /// How long a connection may take until the head of its next request is here.
-const HEAD_MAX: Duration = Duration::from_secs(10);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection that is to leave goes on, as the newest has hardly had the time to ask. Then it has as long to end,
-const MOMENT: Duration = Duration::from_millis(100);
+const CLOSE_GRACE: Duration = Duration::from_millis(100);
 /// or so long, if a whole request waits for its answer.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves until cancelled, and then until all have left.
 pub async fn serve(mut socket: TcpListener, router: Router, stop: &CancellationToken) {
-    let (mut open, mut leave) = (JoinSet::new(), stop.child_token());
+    let (mut connections, mut close) = (JoinSet::new(), stop.child_token());
     while let Some((stream, _)) = stop.run_until_cancelled(Listener::accept(&mut socket)).await {
-        while open.try_join_next().is_some() {}
-        if open.len() >= CONNECTIONS_MAX {
-            leave.cancel();
-            leave = stop.child_token();
-            open.join_next().await;
+        while connections.try_join_next().is_some() {}
+        if connections.len() >= CONNECTIONS_MAX {
+            close.cancel();
+            close = stop.child_token();
+            connections.join_next().await;
         }
-        open.spawn(converse(stream, router.clone(), leave.clone()));
+        connections.spawn(serve_connection(stream, router.clone(), close.clone()));
     }
     drop(socket);
-    while open.join_next().await.is_some() {}
+    while connections.join_next().await.is_some() {}
 }
 
-async fn converse(stream: TcpStream, router: Router, leave: CancellationToken) {
-    let asked = TaskTracker::new();
-    let tracker = asked.clone();
-    let service = service_fn(move |request| answer(router.clone(), request, tracker.clone()));
+async fn serve_connection(stream: TcpStream, router: Router, close: CancellationToken) {
+    let in_flight = TaskTracker::new();
+    let tracker = in_flight.clone();
+    let service = service_fn(move |request| handle_request(router.clone(), request, tracker.clone()));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_MAX)
+        .header_read_timeout(HEADER_READ_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
     tokio::select! {
         _ = connection.as_mut() => return,
-        () = leave.cancelled().then(|()| sleep(MOMENT)) => connection.as_mut().graceful_shutdown(),
+        () = close.cancelled().then(|()| sleep(CLOSE_GRACE)) => connection.as_mut().graceful_shutdown(),
     }
-    let patience = if asked.is_empty() { MOMENT } else { ANSWER_MAX };
-    drop(timeout(patience, connection).await);
+    let grace = if in_flight.is_empty() { CLOSE_GRACE } else { DRAIN_TIMEOUT };
+    drop(timeout(grace, connection).await);
 }
 
 /// Answers a request, which counts as asked once all of it is here.
-async fn answer(
+async fn handle_request(
     router: Router,
     request: Request<Incoming>,
-    asked: TaskTracker,
+    in_flight: TaskTracker,
 ) -> Result<Response, Infallible> {
     let (head, body) = request.into_parts();
     let Ok(body) = to_bytes(Body::new(body), REQUEST_BYTES_MAX).await else {
         return Ok(StatusCode::PAYLOAD_TOO_LARGE.into_response());
     };
-    let _asked = asked.token();
+    let _in_flight = in_flight.token();
     router.oneshot(Request::from_parts(head, Body::from(body))).await
 }

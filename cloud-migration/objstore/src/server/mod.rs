@@ -15,8 +15,8 @@
 //! * A sealed migration can be read, and no longer written.
 
 mod accept;
+mod error;
 mod handlers;
-mod refusal;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,13 +28,13 @@ use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::address::{Address, STORE_PATH};
+use crate::address::{STORE_PATH, TargetAddress};
 use crate::credentials::Credentials;
 use crate::error::ObjstoreError;
 use crate::target::{Bucket, Location, RequestOptions, Target};
 
 /// Migrations whose state is remembered; the bucket is asked about the others.
-const REMEMBERED_MAX: usize = 10_000;
+const CACHED_IDS_MAX: usize = 10_000;
 /// The largest request: the ETags of ten thousand parts.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
@@ -44,7 +44,7 @@ pub struct ServerOptions {
     /// `s3://bucket/prefix`.
     pub bucket: String,
     /// How long a URL that is handed out may be used.
-    pub url_life: Duration,
+    pub url_ttl: Duration,
     /// How patient it is with the bucket.
     pub requests: RequestOptions,
 }
@@ -54,7 +54,7 @@ impl ServerOptions {
     pub fn new(bucket: impl Into<String>) -> Self {
         Self {
             bucket: bucket.into(),
-            url_life: Duration::from_secs(15 * 60),
+            url_ttl: Duration::from_secs(15 * 60),
             requests: RequestOptions::default(),
         }
     }
@@ -70,10 +70,10 @@ pub struct MigrationStore {
 struct Inner {
     target: Target,
     bucket: Bucket,
-    url_life: Duration,
+    url_ttl: Duration,
     token: Option<Token>,
-    known: Mutex<BTreeSet<String>>,
-    sealed: Mutex<BTreeSet<String>>,
+    known_ids: Mutex<BTreeSet<String>>,
+    sealed_ids: Mutex<BTreeSet<String>>,
 }
 
 /// What clients must show. Never shown itself.
@@ -89,16 +89,16 @@ impl MigrationStore {
     /// A store in front of a bucket.
     pub fn new(options: &ServerOptions, credentials: &Credentials) -> Result<Self, ObjstoreError> {
         let location = Location { url: options.bucket.clone(), ..Location::default() };
-        let Address::S3 { bucket, prefix } = location.url.parse()? else {
+        let TargetAddress::S3 { bucket, prefix } = location.url.parse()? else {
             return Err(ObjstoreError::Invalid(
                 "a migration store stands in front of a bucket: s3://bucket/prefix".to_owned(),
             ));
         };
-        let target = Target::with(&location, credentials, options.requests)?;
+        let target = Target::with_credentials(&location, credentials, options.requests)?;
         let bucket = Bucket::new(credentials.signer(&bucket)?, prefix);
         let token = credentials.store_token().map(|token| Token(token.to_owned()));
-        let (known, sealed) = (Mutex::default(), Mutex::default());
-        let inner = Inner { target, bucket, url_life: options.url_life, token, known, sealed };
+        let (known_ids, sealed_ids) = (Mutex::default(), Mutex::default());
+        let inner = Inner { target, bucket, url_ttl: options.url_ttl, token, known_ids, sealed_ids };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -113,17 +113,17 @@ impl MigrationStore {
             .route(STORE_PATH, get(handlers::status).post(handlers::create))
             .route(&format!("{STORE_PATH}/{{id}}/multipart"), put(handlers::multipart))
             .route(&format!("{STORE_PATH}/{{id}}/multipart/complete"), put(handlers::complete))
-            .route(&format!("{STORE_PATH}/{{id}}/urls"), post(handlers::urls))
-            .route(&format!("{STORE_PATH}/{{id}}/uploaded"), put(handlers::uploaded))
+            .route(&format!("{STORE_PATH}/{{id}}/urls"), post(handlers::presign_url))
+            .route(&format!("{STORE_PATH}/{{id}}/uploaded"), put(handlers::seal))
             .layer(axum::extract::DefaultBodyLimit::max(REQUEST_BYTES_MAX))
             .with_state(self)
     }
 }
 
 /// Remembers an id, and forgets all when there are too many: the bucket knows.
-fn remember(ids: &Mutex<BTreeSet<String>>, id: &str) {
+fn cache_id(ids: &Mutex<BTreeSet<String>>, id: &str) {
     let mut ids = ids.lock();
-    if ids.len() >= REMEMBERED_MAX {
+    if ids.len() >= CACHED_IDS_MAX {
         ids.clear();
     }
     ids.insert(id.to_owned());

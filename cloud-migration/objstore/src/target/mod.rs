@@ -16,15 +16,15 @@ use std::time::Duration;
 use http::Method;
 use reqwest::Url;
 
-use crate::address::Address;
+use crate::address::TargetAddress;
 use crate::credentials::Credentials;
 use crate::error::ObjstoreError;
-use crate::http::{Answer, Exchange, Http, Request};
-use crate::retry::{Failure, FailureClass, Retries};
+use crate::http::{HttpClient, HttpResponse, InProcessService, Request};
+use crate::retry::{FailureClass, RequestFailure, RetryPolicy};
 
-pub use objects::{Download, Stat};
+pub use objects::{Download, ObjectMeta};
 pub(crate) use s3::Bucket;
-pub use store::Registered;
+pub use store::Registration;
 
 /// Where a dump goes, and whose keys to use.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -41,14 +41,14 @@ pub struct Location {
 #[derive(Clone, Copy, Debug)]
 pub struct RequestOptions {
     /// Without a byte moving for so long, a request has failed.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// How it is tried again.
-    pub retries: Retries,
+    pub retries: RetryPolicy,
 }
 
 impl Default for RequestOptions {
     fn default() -> Self {
-        Self { idle: Duration::from_secs(60), retries: Retries::default() }
+        Self { idle_timeout: Duration::from_secs(60), retries: RetryPolicy::default() }
     }
 }
 
@@ -60,24 +60,24 @@ pub struct Target {
 
 #[derive(Debug)]
 struct Inner {
-    address: Address,
+    address: TargetAddress,
     /// For errors: who is asked.
     host: String,
-    http: Http,
+    http: HttpClient,
     options: RequestOptions,
-    urls: Urls,
+    urls: UrlSource,
 }
 
 /// Who makes the URLs.
 #[derive(Debug)]
-enum Urls {
+enum UrlSource {
     S3(s3::Bucket),
-    Store(store::StoreClient),
+    MigrationStore(store::StoreClient),
 }
 
 /// What is asked of a store. Keys stand below the target's prefix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Op<'a> {
+pub(crate) enum S3Op<'a> {
     Put,
     Get,
     Head,
@@ -91,7 +91,7 @@ pub(crate) enum Op<'a> {
     ListObjects { token: &'a str },
 }
 
-impl Op<'_> {
+impl S3Op<'_> {
     /// The method of its request.
     pub(crate) fn method(&self) -> Method {
         match self {
@@ -106,7 +106,7 @@ impl Op<'_> {
     }
 
     /// What it is for, in the words of an error.
-    pub(crate) fn doing(&self, key: &str) -> String {
+    pub(crate) fn describe(&self, key: &str) -> String {
         match self {
             Self::Put => format!("writing {key}"),
             Self::Get => format!("reading {key}"),
@@ -129,50 +129,57 @@ impl Target {
     /// Opens a target. Nothing is sent yet.
     pub fn open(location: &Location, options: RequestOptions) -> Result<Self, ObjstoreError> {
         let credentials = Credentials::load(location.credentials_file.as_deref())?;
-        Self::with(location, &credentials, options)
+        Self::with_credentials(location, &credentials, options)
     }
 
     /// Opens a target behind which no store of the world stands; no credentials are needed.
-    pub fn through(location: &Location, exchange: Exchange) -> Result<Self, ObjstoreError> {
+    pub fn in_process(location: &Location, service: InProcessService) -> Result<Self, ObjstoreError> {
         let (address, options) = (location.url.parse()?, RequestOptions::default());
         let urls = match &address {
-            Address::S3 { bucket, prefix } => Urls::S3(s3::Bucket::unsigned(bucket, prefix.clone())),
-            Address::Store { base, id } => Urls::Store(store::StoreClient::new(base, id.clone(), None)?),
+            TargetAddress::S3 { bucket, prefix } => {
+                UrlSource::S3(s3::Bucket::unsigned(bucket, prefix.clone()))
+            }
+            TargetAddress::MigrationStore { base, id } => {
+                UrlSource::MigrationStore(store::StoreClient::new(base, id.clone(), None)?)
+            }
         };
-        let http = Http::through(exchange, options.idle);
+        let http = HttpClient::in_process(service, options.idle_timeout);
         let host = "the store".to_owned();
         Ok(Self { inner: Arc::new(Inner { address, host, http, options, urls }) })
     }
 
     /// Opens a target with these credentials.
-    pub fn with(
+    pub fn with_credentials(
         location: &Location,
         credentials: &Credentials,
         options: RequestOptions,
     ) -> Result<Self, ObjstoreError> {
-        let mut address: Address = location.url.parse()?;
-        if let (Address::Store { id, .. }, Some(external)) = (&mut address, &location.external_id) {
-            crate::address::check_id(external)?;
+        let mut address: TargetAddress = location.url.parse()?;
+        if let (TargetAddress::MigrationStore { id, .. }, Some(external)) =
+            (&mut address, &location.external_id)
+        {
+            crate::address::validate_id(external)?;
             *id = Some(external.clone());
         }
-        let urls = match &address {
-            Address::S3 { bucket, prefix } => {
-                Urls::S3(s3::Bucket::new(credentials.signer(bucket)?, prefix.clone()))
-            }
-            Address::Store { base, id } => {
-                Urls::Store(store::StoreClient::new(base, id.clone(), credentials.store_token())?)
-            }
-        };
+        let urls =
+            match &address {
+                TargetAddress::S3 { bucket, prefix } => {
+                    UrlSource::S3(s3::Bucket::new(credentials.signer(bucket)?, prefix.clone()))
+                }
+                TargetAddress::MigrationStore { base, id } => UrlSource::MigrationStore(
+                    store::StoreClient::new(base, id.clone(), credentials.store_token())?,
+                ),
+            };
         let host = match &urls {
-            Urls::S3(bucket) => bucket.host().unwrap_or_else(|| "the store".to_owned()),
-            Urls::Store(store) => store.host(),
+            UrlSource::S3(bucket) => bucket.host().unwrap_or_else(|| "the store".to_owned()),
+            UrlSource::MigrationStore(store) => store.host(),
         };
-        let http = Http::new(options.idle);
+        let http = HttpClient::new(options.idle_timeout);
         Ok(Self { inner: Arc::new(Inner { address, host, http, options, urls }) })
     }
 
     /// Where it is. Holds no secret.
-    pub fn address(&self) -> &Address {
+    pub fn address(&self) -> &TargetAddress {
         &self.inner.address
     }
 
@@ -181,62 +188,67 @@ impl Target {
         &self.inner.host
     }
 
-    pub(crate) fn http(&self) -> &Http {
+    pub(crate) fn http(&self) -> &HttpClient {
         &self.inner.http
     }
 
-    pub(crate) fn retries(&self) -> Retries {
+    pub(crate) fn retries(&self) -> RetryPolicy {
         self.inner.options.retries
     }
 
-    pub(crate) fn error(&self, failure: Failure, op: &Op<'_>, key: &str) -> ObjstoreError {
-        failure.into_error(&op.doing(key), key, self.host())
+    pub(crate) fn to_error(&self, failure: RequestFailure, op: &S3Op<'_>, key: &str) -> ObjstoreError {
+        failure.into_error(&op.describe(key), key, self.host())
     }
 
-    /// The URL of a request; `again`: an earlier one was refused.
-    pub(crate) async fn url(&self, op: &Op<'_>, key: &str, again: bool) -> Result<Url, Failure> {
+    /// The URL of a request; `refresh_url`: an earlier one was refused.
+    pub(crate) async fn url(
+        &self,
+        op: &S3Op<'_>,
+        key: &str,
+        refresh_url: bool,
+    ) -> Result<Url, RequestFailure> {
         match &self.inner.urls {
-            Urls::S3(bucket) => bucket.url(op, key).await,
-            Urls::Store(store) => store.url(self.http(), op, key, again).await,
+            UrlSource::S3(bucket) => bucket.url(op, key).await,
+            UrlSource::MigrationStore(store) => store.url(self.http(), op, key, refresh_url).await,
         }
     }
 
     /// Asks until there is an answer worth having, by the table in `class`.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
-        op: Op<'_>,
+        op: S3Op<'_>,
         key: &str,
-        dress: impl Fn(Request) -> Request,
-    ) -> Result<Answer, Failure> {
+        customize: impl Fn(Request) -> Request,
+    ) -> Result<HttpResponse, RequestFailure> {
         let retries = self.retries();
-        let (mut tries, mut denied) = (0, false);
+        let (mut attempts, mut denied) = (0, false);
         loop {
-            let failure = match self.ask_once(&op, key, &dress, denied).await {
-                Ok(answer) => return Ok(answer),
+            let failure = match self.request_once(&op, key, &customize, denied).await {
+                Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            tries += 1;
-            let helps = match failure.class {
-                FailureClass::Busy | FailureClass::BadBytes => true,
+            attempts += 1;
+            let retryable = match failure.class {
+                FailureClass::Busy | FailureClass::ChecksumMismatch => true,
                 // A new URL, once: the second refusal is meant.
                 FailureClass::Denied => !std::mem::replace(&mut denied, true),
                 _ => false,
             };
-            if !helps || tries > retries.most {
+            if !retryable || attempts > retries.retries_max {
                 return Err(failure);
             }
-            tokio::time::sleep(retries.wait(tries)).await;
+            tokio::time::sleep(retries.delay(attempts)).await;
         }
     }
 
-    async fn ask_once(
+    async fn request_once(
         &self,
-        op: &Op<'_>,
+        op: &S3Op<'_>,
         key: &str,
-        dress: &impl Fn(Request) -> Request,
-        again: bool,
-    ) -> Result<Answer, Failure> {
-        let url = self.url(op, key, again).await?;
-        self.http().send(dress(Request::new(op.method(), url))).await
+        customize: &impl Fn(Request) -> Request,
+        refresh_url: bool,
+    ) -> Result<HttpResponse, RequestFailure> {
+        let url = self.url(op, key, refresh_url).await?;
+        self.http().send(customize(Request::new(op.method(), url))).await
     }
 }

@@ -2,51 +2,51 @@
 
 use std::collections::BTreeMap;
 
-use super::{Op, Target, Urls};
+use super::{S3Op, Target, UrlSource};
 use crate::error::ObjstoreError;
-use crate::http::{Answer, Body, Request};
-use crate::retry::{Failure, FailureClass};
+use crate::http::{Body, HttpResponse, Request};
+use crate::retry::{FailureClass, RequestFailure};
 use crate::xml::{self, ListedPart};
 
 /// How often an upload is aborted before it must be gone: parts that were under way at the first abort may come in later.
-const ABORTS_MAX: u32 = 5;
+const ABORT_ATTEMPTS_MAX: u32 = 5;
 
 impl Target {
     /// Begins an upload. Answers what the store calls it.
     pub async fn create_upload(&self, key: &str, parts: u32) -> Result<String, ObjstoreError> {
-        let op = Op::Create;
-        let made = match &self.inner.urls {
-            Urls::S3(_) => self.ask(op, key, |request| request).await.and_then(|answer| {
-                let created: xml::Created = read(&answer)?;
+        let op = S3Op::Create;
+        let created = match &self.inner.urls {
+            UrlSource::S3(_) => self.request(op, key, |request| request).await.and_then(|response| {
+                let created: xml::InitiateMultipartUploadResult = parse_xml(&response)?;
                 Ok(created.upload_id)
             }),
-            Urls::Store(store) => store.create(self.http(), key, parts).await,
+            UrlSource::MigrationStore(store) => store.create(self.http(), key, parts).await,
         };
-        made.map_err(|failure| self.error(failure, &op, key))
+        created.map_err(|failure| self.to_error(failure, &op, key))
     }
 
     /// The URL of a part, for whoever sends it by other means. It is a secret for as long as it lives.
-    pub async fn presigned_part(
+    pub async fn presign_part(
         &self,
         key: &str,
         upload: &str,
         number: u32,
     ) -> Result<reqwest::Url, ObjstoreError> {
-        let op = Op::Part { upload, number };
-        self.url(&op, key, false).await.map_err(|failure| self.error(failure, &op, key))
+        let op = S3Op::Part { upload, number };
+        self.url(&op, key, false).await.map_err(|failure| self.to_error(failure, &op, key))
     }
 
     /// Sends a part, once. Answers its ETag, verbatim.
     pub(crate) async fn put_part(
         &self,
         key: &str,
-        op: Op<'_>,
-        again: bool,
-        dress: impl FnOnce(Request) -> Request,
-    ) -> Result<String, Failure> {
-        let url = self.url(&op, key, again).await?;
-        let answer = self.http().send(dress(Request::new(op.method(), url))).await?;
-        Ok(answer.etag)
+        op: S3Op<'_>,
+        refresh_url: bool,
+        customize: impl FnOnce(Request) -> Request,
+    ) -> Result<String, RequestFailure> {
+        let url = self.url(&op, key, refresh_url).await?;
+        let response = self.http().send(customize(Request::new(op.method(), url))).await?;
+        Ok(response.etag)
     }
 
     /// The parts that the store has, by number; none: it does not know the upload.
@@ -58,15 +58,19 @@ impl Target {
         let mut found = BTreeMap::new();
         let mut after = 0;
         loop {
-            let op = Op::ListParts { upload, after };
-            let page =
-                self.ask(op, key, |request| request).await.and_then(|answer| read::<xml::Parts>(&answer));
+            let op = S3Op::ListParts { upload, after };
+            let page = self
+                .request(op, key, |request| request)
+                .await
+                .and_then(|response| parse_xml::<xml::ListPartsResult>(&response));
             let page = match page {
                 Ok(page) => page,
-                Err(failure) if matches!(failure.class, FailureClass::NoUpload | FailureClass::NoObject) => {
+                Err(failure)
+                    if matches!(failure.class, FailureClass::NoSuchUpload | FailureClass::NoSuchKey) =>
+                {
                     return Ok(None);
                 }
-                Err(failure) => return Err(self.error(failure, &op, key)),
+                Err(failure) => return Err(self.to_error(failure, &op, key)),
             };
             let last = page.parts.last().map_or(0, |part| part.part_number);
             found.extend(page.parts.into_iter().map(|part| (part.part_number, part)));
@@ -85,41 +89,46 @@ impl Target {
         key: &str,
         upload: &str,
         etags: &BTreeMap<u32, String>,
-    ) -> Result<String, Failure> {
-        if let Urls::Store(store) = &self.inner.urls {
+    ) -> Result<String, RequestFailure> {
+        if let UrlSource::MigrationStore(store) = &self.inner.urls {
             return store.complete(self.http(), key, upload, etags).await;
         }
-        let op = Op::Complete { upload };
+        let op = S3Op::Complete { upload };
         let url = self.url(&op, key, false).await?;
-        let body = Body::Bytes(xml::complete(etags).into());
-        let answer = self.http().send(Request::new(op.method(), url).body(body)).await?;
-        let completed: xml::Completed = read(&answer)?;
+        let body = Body::Bytes(xml::complete_request_body(etags).into());
+        let response = self.http().send(Request::new(op.method(), url).body(body)).await?;
+        let completed: xml::CompleteMultipartUploadResult = parse_xml(&response)?;
         Ok(completed.etag)
     }
 
     /// Aborts an upload until the store no longer knows it.
     pub async fn abort_upload(&self, key: &str, upload: &str) -> Result<(), ObjstoreError> {
-        let op = Op::Abort { upload };
-        for _ in 0..ABORTS_MAX {
-            match self.ask(op, key, |request| request).await {
+        let op = S3Op::Abort { upload };
+        for _ in 0..ABORT_ATTEMPTS_MAX {
+            match self.request(op, key, |request| request).await {
                 Ok(_) => {}
-                Err(failure) if matches!(failure.class, FailureClass::NoUpload | FailureClass::NoObject) => {
+                Err(failure)
+                    if matches!(failure.class, FailureClass::NoSuchUpload | FailureClass::NoSuchKey) =>
+                {
                     return Ok(());
                 }
-                Err(failure) => return Err(self.error(failure, &op, key)),
+                Err(failure) => return Err(self.to_error(failure, &op, key)),
             }
             if self.list_parts(key, upload).await?.is_none_or(|parts| parts.is_empty()) {
                 return Ok(());
             }
         }
-        Err(ObjstoreError::Busy { doing: op.doing(key), said: "the store still has parts of it".to_owned() })
+        Err(ObjstoreError::Busy {
+            operation: op.describe(key),
+            message: "the store still has parts of it".to_owned(),
+        })
     }
 }
 
-fn read<T: serde::de::DeserializeOwned>(answer: &Answer) -> Result<T, Failure> {
-    xml::read(&answer.body).map_err(|what| Failure {
+fn parse_xml<T: serde::de::DeserializeOwned>(response: &HttpResponse) -> Result<T, RequestFailure> {
+    xml::parse(&response.body).map_err(|detail| RequestFailure {
         class: FailureClass::Refused,
-        said: format!("its answer makes no sense: {what}"),
-        unanswered: false,
+        message: format!("its answer makes no sense: {detail}"),
+        no_response: false,
     })
 }

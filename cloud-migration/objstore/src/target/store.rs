@@ -9,19 +9,22 @@ use parking_lot::Mutex;
 use reqwest::Url;
 use serde::de::DeserializeOwned;
 
-use super::{Op, Target, Urls};
+use super::{S3Op, Target, UrlSource};
 use crate::address::STORE_PATH;
 use crate::error::ObjstoreError;
-use crate::http::{Body, Http, Request};
-use crate::retry::{Failure, FailureClass};
-use crate::wire::{AskedUrl, CompleteParts, Completed, Migration, MultipartUrls, PartCount, UrlRequest};
+use crate::http::{Body, HttpClient, Request};
+use crate::protocol::{
+    CompleteRequest, CompleteResponse, CreateMigrationResponse, MultipartRequest, MultipartResponse,
+    UrlRequest, UrlResponse,
+};
+use crate::retry::{FailureClass, RequestFailure};
 
 /// How many parts' URLs are asked for at a time: they expire while they wait.
-const PART_URLS: u32 = 64;
+const PART_URL_BATCH: u32 = 64;
 
 /// A migration that a store knows.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Registered {
+pub struct Registration {
     /// What the store calls it.
     pub id: String,
 }
@@ -32,7 +35,7 @@ pub struct StoreClient {
     id: Option<String>,
     token: Option<HeaderValue>,
     /// URLs of parts that were handed out and not used yet, by upload and part.
-    parts: Mutex<BTreeMap<(String, u32), Url>>,
+    part_urls: Mutex<BTreeMap<(String, u32), Url>>,
 }
 
 impl std::fmt::Debug for StoreClient {
@@ -50,7 +53,7 @@ impl StoreClient {
             Ok::<_, ObjstoreError>(value)
         };
         let token = token.map(header).transpose()?;
-        Ok(Self { base: base.to_owned(), id, token, parts: Mutex::default() })
+        Ok(Self { base: base.to_owned(), id, token, part_urls: Mutex::default() })
     }
 
     pub fn host(&self) -> String {
@@ -60,20 +63,20 @@ impl StoreClient {
     }
 
     /// A key of the store's bucket without all that stands before the migration's own part.
-    pub fn below_prefix<'a>(&self, full: &'a str) -> Option<&'a str> {
-        let own = format!("{}/", self.id.as_ref()?);
-        let at = if full.starts_with(&own) { 0 } else { full.find(&format!("/{own}"))? + 1 };
-        full.get(at + own.len()..)
+    pub fn relative_key<'a>(&self, full: &'a str) -> Option<&'a str> {
+        let id_prefix = format!("{}/", self.id.as_ref()?);
+        let at = if full.starts_with(&id_prefix) { 0 } else { full.find(&format!("/{id_prefix}"))? + 1 };
+        full.get(at + id_prefix.len()..)
     }
 
     /// Sends JSON to a resource below the migrations and reads JSON.
     async fn call<T: DeserializeOwned>(
         &self,
-        http: &Http,
+        http: &HttpClient,
         method: Method,
         resource: &str,
         body: &impl serde::Serialize,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, RequestFailure> {
         let url = format!("{}{STORE_PATH}{resource}", self.base);
         let url = Url::parse(&url).map_err(|_| refused("the store's address does not parse"))?;
         let json = serde_json::to_vec(body).map_err(|_| refused("the request is no JSON"))?;
@@ -83,35 +86,35 @@ impl StoreClient {
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, token.clone());
         }
-        let answer = http.send(request).await?;
-        serde_json::from_slice(&answer.body)
+        let response = http.send(request).await?;
+        serde_json::from_slice(&response.body)
             .map_err(|_| refused("the store's answer is not that of a migration store"))
     }
 
-    fn of_migration(&self, rest: &str) -> Result<String, Failure> {
+    fn migration_path(&self, rest: &str) -> Result<String, RequestFailure> {
         let id =
             self.id.as_ref().ok_or_else(|| refused("the migration is not registered at the store yet"))?;
         Ok(format!("/{id}{rest}"))
     }
 
-    pub async fn register(&self, http: &Http) -> Result<Registered, Failure> {
+    pub async fn register(&self, http: &HttpClient) -> Result<Registration, RequestFailure> {
         let empty = serde_json::Value::Object(serde_json::Map::new());
-        let made: Migration = self.call(http, Method::POST, "", &empty).await?;
-        Ok(Registered { id: made.id })
+        let created: CreateMigrationResponse = self.call(http, Method::POST, "", &empty).await?;
+        Ok(Registration { id: created.id })
     }
 
     pub fn is_registered(&self) -> bool {
         self.id.is_some()
     }
 
-    pub async fn status(&self, http: &Http) -> Result<(), Failure> {
+    pub async fn status(&self, http: &HttpClient) -> Result<(), RequestFailure> {
         let status: Result<serde_json::Value, _> = self.call(http, Method::GET, "", &()).await;
         match status {
             // A store that answers and does not know this question is a store all the same.
             Err(failure)
                 if matches!(
                     failure.class,
-                    FailureClass::NoObject | FailureClass::Refused | FailureClass::Unknown
+                    FailureClass::NoSuchKey | FailureClass::Refused | FailureClass::NotImplemented
                 ) =>
             {
                 Ok(())
@@ -120,44 +123,51 @@ impl StoreClient {
         }
     }
 
-    pub async fn uploaded(&self, http: &Http) -> Result<(), Failure> {
+    pub async fn seal(&self, http: &HttpClient) -> Result<(), RequestFailure> {
         let empty = serde_json::Value::Object(serde_json::Map::new());
         let _: serde_json::Value =
-            self.call(http, Method::PUT, &self.of_migration("/uploaded")?, &empty).await?;
+            self.call(http, Method::PUT, &self.migration_path("/uploaded")?, &empty).await?;
         Ok(())
     }
 
     /// The URL of a request, from those at hand or asked for.
-    pub async fn url(&self, http: &Http, op: &Op<'_>, key: &str, again: bool) -> Result<Url, Failure> {
-        if let Op::Part { upload, number } = op {
-            return self.part_url(http, key, upload, *number, again).await;
+    pub async fn url(
+        &self,
+        http: &HttpClient,
+        op: &S3Op<'_>,
+        key: &str,
+        refresh_url: bool,
+    ) -> Result<Url, RequestFailure> {
+        if let S3Op::Part { upload, number } = op {
+            return self.part_url(http, key, upload, *number, refresh_url).await;
         }
-        let asked: AskedUrl =
-            self.call(http, Method::POST, &self.of_migration("/urls")?, &UrlRequest::of(op, key)).await?;
-        Url::parse(&asked.url).map_err(|_| refused("the store handed out a URL that does not parse"))
+        let response: UrlResponse = self
+            .call(http, Method::POST, &self.migration_path("/urls")?, &UrlRequest::from_op(op, key))
+            .await?;
+        Url::parse(&response.url).map_err(|_| refused("the store handed out a URL that does not parse"))
     }
 
     async fn part_url(
         &self,
-        http: &Http,
+        http: &HttpClient,
         key: &str,
         upload: &str,
         number: u32,
-        again: bool,
-    ) -> Result<Url, Failure> {
-        let at_hand = self.parts.lock().remove(&(upload.to_owned(), number));
-        if let (Some(url), false) = (at_hand, again) {
+        refresh_url: bool,
+    ) -> Result<Url, RequestFailure> {
+        let cached = self.part_urls.lock().remove(&(upload.to_owned(), number));
+        if let (Some(url), false) = (cached, refresh_url) {
             return Ok(url);
         }
-        let last = if again { number } else { number.saturating_add(PART_URLS - 1) };
-        let urls = self.multipart(http, key, Some(upload), last, Some([number, last])).await?;
-        self.keep(&urls)?;
-        let url = self.parts.lock().remove(&(upload.to_owned(), number));
+        let last = if refresh_url { number } else { number.saturating_add(PART_URL_BATCH - 1) };
+        let urls = self.request_part_urls(http, key, Some(upload), last, Some([number, last])).await?;
+        self.cache_part_urls(&urls)?;
+        let url = self.part_urls.lock().remove(&(upload.to_owned(), number));
         url.ok_or_else(|| refused("the store handed out no URL for this part"))
     }
 
-    fn keep(&self, urls: &MultipartUrls) -> Result<(), Failure> {
-        let mut parts = self.parts.lock();
+    fn cache_part_urls(&self, urls: &MultipartResponse) -> Result<(), RequestFailure> {
+        let mut parts = self.part_urls.lock();
         for (number, url) in &urls.multipart_urls {
             let url =
                 Url::parse(url).map_err(|_| refused("the store handed out a URL that does not parse"))?;
@@ -166,99 +176,104 @@ impl StoreClient {
         Ok(())
     }
 
-    async fn multipart(
+    async fn request_part_urls(
         &self,
-        http: &Http,
+        http: &HttpClient,
         key: &str,
         upload: Option<&str>,
         part_count: u32,
         parts: Option<[u32; 2]>,
-    ) -> Result<MultipartUrls, Failure> {
-        let request = PartCount {
+    ) -> Result<MultipartResponse, RequestFailure> {
+        let request = MultipartRequest {
             part_count,
             file: Some(key.to_owned()),
             multipart_upload_id: upload.map(ToOwned::to_owned),
             parts,
         };
-        self.call(http, Method::PUT, &self.of_migration("/multipart")?, &request).await
+        self.call(http, Method::PUT, &self.migration_path("/multipart")?, &request).await
     }
 
     /// Begins an upload.
-    pub async fn create(&self, http: &Http, key: &str, part_count: u32) -> Result<String, Failure> {
-        let first = Some([1, part_count.min(PART_URLS)]);
-        let urls = self.multipart(http, key, None, part_count, first).await?;
-        self.keep(&urls)?;
+    pub async fn create(
+        &self,
+        http: &HttpClient,
+        key: &str,
+        part_count: u32,
+    ) -> Result<String, RequestFailure> {
+        let first = Some([1, part_count.min(PART_URL_BATCH)]);
+        let urls = self.request_part_urls(http, key, None, part_count, first).await?;
+        self.cache_part_urls(&urls)?;
         Ok(urls.multipart_upload_id)
     }
 
     /// Completes an upload. Answers the object's ETag.
     pub async fn complete(
         &self,
-        http: &Http,
+        http: &HttpClient,
         key: &str,
         upload: &str,
         etags: &BTreeMap<u32, String>,
-    ) -> Result<String, Failure> {
-        self.parts.lock().retain(|(of, _), _| of != upload);
-        let request = CompleteParts {
+    ) -> Result<String, RequestFailure> {
+        self.part_urls.lock().retain(|(upload_id, _), _| upload_id != upload);
+        let request = CompleteRequest {
             multipart_upload_id: upload.to_owned(),
             multipart_etags: etags.clone(),
             file: Some(key.to_owned()),
         };
-        let done: Completed =
-            self.call(http, Method::PUT, &self.of_migration("/multipart/complete")?, &request).await?;
+        let done: CompleteResponse =
+            self.call(http, Method::PUT, &self.migration_path("/multipart/complete")?, &request).await?;
         Ok(done.etag)
     }
 }
 
-fn refused(what: &str) -> Failure {
-    Failure { class: FailureClass::Refused, said: what.to_owned(), unanswered: false }
+fn refused(detail: &str) -> RequestFailure {
+    RequestFailure { class: FailureClass::Refused, message: detail.to_owned(), no_response: false }
 }
 
 impl Target {
     /// Makes the migration known to a migration store, which answers what it calls it; none: a bucket needs no such thing.
     /// Open the target again with that id.
     pub async fn register(&self) -> Result<Option<String>, ObjstoreError> {
-        let Urls::Store(store) = &self.inner.urls else { return Ok(None) };
-        let made = self.again("registering the migration", || store.register(self.http())).await?;
-        crate::address::check_id(&made.id)?;
-        Ok(Some(made.id))
+        let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(None) };
+        let created = self.with_retries("registering the migration", || store.register(self.http())).await?;
+        crate::address::validate_id(&created.id)?;
+        Ok(Some(created.id))
     }
 
     /// Whether there is a place for this migration's objects.
     pub(crate) fn is_registered(&self) -> bool {
         match &self.inner.urls {
-            Urls::S3(_) => true,
-            Urls::Store(store) => store.is_registered(),
+            UrlSource::S3(_) => true,
+            UrlSource::MigrationStore(store) => store.is_registered(),
         }
     }
 
     /// Asks a migration store whether it would take a migration.
     pub(crate) async fn check_store(&self) -> Result<(), ObjstoreError> {
-        let Urls::Store(store) = &self.inner.urls else { return Ok(()) };
-        self.again("asking the migration store", || store.status(self.http())).await
+        let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(()) };
+        self.with_retries("asking the migration store", || store.status(self.http())).await
     }
 
     /// Tells a migration store that everything is there. Idempotent.
-    pub async fn acknowledge(&self) -> Result<(), ObjstoreError> {
-        let Urls::Store(store) = &self.inner.urls else { return Ok(()) };
-        self.again("telling the store that all is uploaded", || store.uploaded(self.http())).await
+    pub async fn seal(&self) -> Result<(), ObjstoreError> {
+        let UrlSource::MigrationStore(store) = &self.inner.urls else { return Ok(()) };
+        self.with_retries("telling the store that all is uploaded", || store.seal(self.http())).await
     }
 
     /// Tries again what does not go through presigned URLs.
-    async fn again<T, F: Future<Output = Result<T, Failure>>>(
+    async fn with_retries<T, F: Future<Output = Result<T, RequestFailure>>>(
         &self,
-        doing: &str,
-        ask: impl Fn() -> F,
+        operation: &str,
+        request: impl Fn() -> F,
     ) -> Result<T, ObjstoreError> {
         let retries = self.retries();
-        for tries in 1.. {
-            match ask().await {
-                Ok(answer) => return Ok(answer),
-                Err(failure) if failure.class == FailureClass::Busy && tries <= retries.most => {
-                    tokio::time::sleep(retries.wait(tries)).await;
+        for attempts in 1.. {
+            match request().await {
+                Ok(response) => return Ok(response),
+                Err(failure) if failure.class == FailureClass::Busy && attempts <= retries.retries_max => {
+                    tokio::time::sleep(retries.delay(attempts)).await;
                 }
-                Err(failure) => return Err(failure.into_error(doing, "the migration", self.host())),
+                Err(failure) => return Err(failure.into_error(operation, "the migration", self.host())),
             }
         }
         unreachable!("the loop ends by returning")

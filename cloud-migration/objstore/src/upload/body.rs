@@ -7,58 +7,58 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 
 use super::events::UploadEvents;
-use super::local::{LocalFile, blocking};
-use crate::http::{Beat, Body};
+use super::local::{LocalFile, run_blocking};
+use crate::http::{ActivityTracker, Body};
 use flotilla_env::RateLimiter;
 
 /// Small enough to keep the rate even, large enough for few wake-ups.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Where to read.
-pub struct Slice {
+pub struct FileRange {
     pub file: Arc<dyn LocalFile>,
     pub offset: u64,
     pub length: u64,
 }
 
 /// The body of a request.
-pub fn body(slice: Slice, rate: RateLimiter, events: Arc<dyn UploadEvents>) -> Body {
-    let (length, beat) = (slice.length, Beat::default());
-    let stream = chunks(slice, rate, events, beat.clone());
-    Body::Stream(stream.boxed(), length, beat)
+pub fn body(range: FileRange, rate: RateLimiter, events: Arc<dyn UploadEvents>) -> Body {
+    let (length, activity) = (range.length, ActivityTracker::default());
+    let stream = chunks(range, rate, events, activity.clone());
+    Body::Stream(stream.boxed(), length, activity)
 }
 
 fn chunks(
-    slice: Slice,
+    range: FileRange,
     rate: RateLimiter,
     events: Arc<dyn UploadEvents>,
-    beat: Beat,
+    activity: ActivityTracker,
 ) -> impl Stream<Item = io::Result<Bytes>> {
     let chunk_bytes = rate.chunk_bytes(CHUNK_BYTES);
-    futures::stream::try_unfold(slice, move |mut slice| {
-        let (rate, events, beat) = (rate.clone(), events.clone(), beat.clone());
+    futures::stream::try_unfold(range, move |mut range| {
+        let (rate, events, activity) = (rate.clone(), events.clone(), activity.clone());
         async move {
-            beat.touch();
-            let bytes = usize::try_from(slice.length).unwrap_or(chunk_bytes).min(chunk_bytes);
+            activity.touch();
+            let bytes = usize::try_from(range.length).unwrap_or(chunk_bytes).min(chunk_bytes);
             if bytes == 0 {
                 return Ok(None);
             }
             rate.acquire(bytes as u64).await;
-            let chunk = read(Arc::clone(&slice.file), slice.offset, bytes).await?;
-            slice.offset += bytes as u64;
-            slice.length -= bytes as u64;
+            let chunk = read(Arc::clone(&range.file), range.offset, bytes).await?;
+            range.offset += bytes as u64;
+            range.length -= bytes as u64;
             events.sent(bytes as u64);
-            beat.touch();
-            Ok(Some((chunk, slice)))
+            activity.touch();
+            Ok(Some((chunk, range)))
         }
     })
 }
 
 async fn read(file: Arc<dyn LocalFile>, offset: u64, bytes: usize) -> io::Result<Bytes> {
-    let reading = blocking(move || {
+    let reading_chunk = run_blocking(move || {
         let mut chunk = vec![0; bytes];
         file.read_exact_at(&mut chunk, offset)?;
         Ok(chunk.into())
     });
-    reading.await.unwrap_or_else(|| Err(io::Error::other("this process ends")))
+    reading_chunk.await.unwrap_or_else(|| Err(io::Error::other("this process ends")))
 }

@@ -11,19 +11,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 #[derive(Clone, Debug)]
 pub struct ConcurrencyLimit {
     permits: Arc<Semaphore>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<LimitState>>,
 }
 
 #[derive(Debug)]
-struct State {
+struct LimitState {
     /// The bound that was set.
-    most: usize,
+    limit_max: usize,
     /// The bound now.
     limit: usize,
     /// Permits that are out and will not be given back.
-    owed: usize,
+    permits_to_forget: usize,
     /// Successes since the bound last changed.
-    streak: usize,
+    successes: usize,
 }
 
 /// A request that was let through.
@@ -34,10 +34,10 @@ pub struct Permit {
 
 impl ConcurrencyLimit {
     /// At most so many at a time, and at least one.
-    pub fn new(most: usize) -> Self {
-        let most = most.max(1);
-        let state = State { most, limit: most, owed: 0, streak: 0 };
-        Self { permits: Arc::new(Semaphore::new(most)), state: Arc::new(Mutex::new(state)) }
+    pub fn new(limit_max: usize) -> Self {
+        let limit_max = limit_max.max(1);
+        let state = LimitState { limit_max, limit: limit_max, permits_to_forget: 0, successes: 0 };
+        Self { permits: Arc::new(Semaphore::new(limit_max)), state: Arc::new(Mutex::new(state)) }
     }
 
     /// Waits for a place.
@@ -53,20 +53,20 @@ impl ConcurrencyLimit {
         let limit = (state.limit / 2).max(1);
         let fewer = state.limit - limit;
         let forgotten = self.permits.forget_permits(fewer);
-        state.owed += fewer - forgotten;
-        (state.limit, state.streak) = (limit, 0);
+        state.permits_to_forget += fewer - forgotten;
+        (state.limit, state.successes) = (limit, 0);
     }
 
     /// A request went well: after as many as run at a time, one more may.
     pub fn grow(&self) {
         let mut state = self.state.lock();
-        state.streak += 1;
-        if state.limit >= state.most || state.streak < state.limit {
+        state.successes += 1;
+        if state.limit >= state.limit_max || state.successes < state.limit {
             return;
         }
-        (state.limit, state.streak) = (state.limit + 1, 0);
-        if state.owed > 0 {
-            state.owed -= 1;
+        (state.limit, state.successes) = (state.limit + 1, 0);
+        if state.permits_to_forget > 0 {
+            state.permits_to_forget -= 1;
         } else {
             self.permits.add_permits(1);
         }
@@ -82,10 +82,10 @@ impl ConcurrencyLimit {
 impl Drop for Permit {
     fn drop(&mut self) {
         let mut state = self.concurrency.state.lock();
-        if state.owed > 0
+        if state.permits_to_forget > 0
             && let Some(permit) = self.permit.take()
         {
-            state.owed -= 1;
+            state.permits_to_forget -= 1;
             permit.forget();
         }
     }
@@ -96,37 +96,37 @@ mod tests {
     use super::*;
     use futures::FutureExt;
 
-    fn fill(concurrency: &ConcurrencyLimit) -> Vec<Permit> {
+    fn acquire_all(concurrency: &ConcurrencyLimit) -> Vec<Permit> {
         std::iter::from_fn(|| concurrency.acquire().now_or_never()).collect()
     }
 
     #[tokio::test]
-    async fn it_shrinks_under_load_and_grows_back() {
+    async fn limit_shrinks_under_load_and_recovers() {
         let concurrency = ConcurrencyLimit::new(8);
-        let inside = fill(&concurrency);
-        assert_eq!(inside.len(), 8);
+        let held = acquire_all(&concurrency);
+        assert_eq!(held.len(), 8);
         concurrency.shrink();
         concurrency.shrink();
         assert_eq!(concurrency.limit(), 2);
-        drop(inside);
-        assert_eq!(fill(&concurrency).len(), 2, "those inside when it shrank were not forgotten");
+        drop(held);
+        assert_eq!(acquire_all(&concurrency).len(), 2, "those inside when it shrank were not forgotten");
         concurrency.shrink();
         concurrency.shrink();
         concurrency.shrink();
-        assert_eq!((concurrency.limit(), fill(&concurrency).len()), (1, 1));
+        assert_eq!((concurrency.limit(), acquire_all(&concurrency).len()), (1, 1));
         (0..100).for_each(|_| concurrency.grow());
-        assert_eq!((concurrency.limit(), fill(&concurrency).len()), (8, 8));
+        assert_eq!((concurrency.limit(), acquire_all(&concurrency).len()), (8, 8));
     }
 
     #[tokio::test]
-    async fn permits_that_are_owed_are_kept_when_it_grows_first() {
+    async fn growth_cancels_pending_permit_removal() {
         let concurrency = ConcurrencyLimit::new(4);
-        let inside = fill(&concurrency);
+        let held = acquire_all(&concurrency);
         concurrency.shrink();
         concurrency.grow();
         concurrency.grow();
         assert_eq!(concurrency.limit(), 3);
-        drop(inside);
-        assert_eq!(fill(&concurrency).len(), 3);
+        drop(held);
+        assert_eq!(acquire_all(&concurrency).len(), 3);
     }
 }

@@ -6,7 +6,7 @@ use crate::retry::FailureClass;
 
 /// An upload in parts that has begun.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Started {
+pub struct MultipartUpload {
     /// What the store calls it.
     pub upload_id: String,
     /// The length of each part but the last.
@@ -19,7 +19,7 @@ pub struct Started {
 #[async_trait]
 pub trait UploadEvents: Send + Sync + 'static {
     /// An upload has begun at the store, and no part is sent before this returns. An error ends the upload, and it is aborted.
-    async fn created(&self, started: &Started) -> Result<(), String>;
+    async fn created(&self, started: &MultipartUpload) -> Result<(), String>;
 
     /// A part is at the store. The same part may be told of more than once.
     fn part_done(&self, number: u32, etag: &str, bytes: u64);
@@ -36,11 +36,11 @@ pub trait UploadEvents: Send + Sync + 'static {
 
 /// Nobody listens.
 #[derive(Clone, Copy, Debug)]
-pub struct NoEvents;
+pub struct NoopUploadEvents;
 
 #[async_trait]
-impl UploadEvents for NoEvents {
-    async fn created(&self, _: &Started) -> Result<(), String> {
+impl UploadEvents for NoopUploadEvents {
+    async fn created(&self, _: &MultipartUpload) -> Result<(), String> {
         Ok(())
     }
 

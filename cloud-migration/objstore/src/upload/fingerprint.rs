@@ -10,7 +10,7 @@ use md5::{Digest, Md5};
 use tokio::sync::watch;
 
 use super::UploadJob;
-use super::local::{LocalFile, blocking};
+use super::local::{LocalFile, run_blocking};
 use crate::cpu_limit::with_cpu_permit;
 use crate::error::ObjstoreError;
 
@@ -18,16 +18,16 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 /// The digests of a file as they become known: of its parts in order, then of the whole. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Reading {
+pub struct BackgroundHasher {
     path: PathBuf,
-    known: watch::Receiver<Known>,
+    progress: watch::Receiver<HashProgress>,
 }
 
 /// What is known of a file so far.
 #[derive(Default, Debug)]
-struct Known {
+struct HashProgress {
     parts: Vec<[u8; 16]>,
-    whole: Option<Result<Arc<Fingerprint>, Arc<std::io::Error>>>,
+    result: Option<Result<Arc<Fingerprint>, Arc<std::io::Error>>>,
 }
 
 /// The digests of a file, whole and by parts.
@@ -37,62 +37,62 @@ pub struct Fingerprint {
     parts: Vec<[u8; 16]>,
 }
 
-impl Reading {
+impl BackgroundHasher {
     /// Begins to read a job's file, away from the runtime's threads; that ends when the file does, or when nobody waits any more.
-    pub fn begin(file: Arc<dyn LocalFile>, job: &UploadJob, part_bytes: u64) -> Result<Self, ObjstoreError> {
+    pub fn start(file: Arc<dyn LocalFile>, job: &UploadJob, part_bytes: u64) -> Result<Self, ObjstoreError> {
         let size = file.size().map_err(|source| ObjstoreError::Local { path: job.path.clone(), source })?;
         if size != job.length {
-            let what = format!("it has {size} bytes, {} were dumped", job.length);
-            return Err(ObjstoreError::LocalDamaged { path: job.path.clone(), what });
+            let detail = format!("it has {size} bytes, {} were dumped", job.length);
+            return Err(ObjstoreError::LocalCorrupt { path: job.path.clone(), detail });
         }
-        let (to, known) = watch::channel(Known::default());
-        let read = blocking(move || {
-            let read = with_cpu_permit(|| Fingerprint::read(&*file, size, part_bytes, &to));
+        let (tx, progress) = watch::channel(HashProgress::default());
+        let read = run_blocking(move || {
+            let read = with_cpu_permit(|| Fingerprint::compute(&*file, size, part_bytes, &tx));
             if let Some(whole) = read.transpose() {
-                to.send_modify(|known| known.whole = Some(whole.map(Arc::new).map_err(Arc::new)));
+                tx.send_modify(|progress| progress.result = Some(whole.map(Arc::new).map_err(Arc::new)));
             }
         });
         // The first poll begins it, on a thread of its own; on a runtime of one thread it is done by then.
         let _ = read.now_or_never();
-        Ok(Self { path: job.path.clone(), known })
+        Ok(Self { path: job.path.clone(), progress })
     }
 
     /// The MD5 of a part, from 1, once it was read.
-    pub async fn part(&self, number: u32) -> Result<[u8; 16], ObjstoreError> {
-        let at = (number as usize).saturating_sub(1);
-        let found = |known: &Known| match (known.parts.get(at), &known.whole) {
+    pub async fn part_md5(&self, number: u32) -> Result<[u8; 16], ObjstoreError> {
+        let index = (number as usize).saturating_sub(1);
+        let found = |progress: &HashProgress| match (progress.parts.get(index), &progress.result) {
             (Some(part), _) => Some(Ok(*part)),
             (None, Some(Err(source))) => Some(Err(Some(source.clone()))),
             (None, Some(Ok(_))) => Some(Err(None)),
             (None, None) => None,
         };
-        self.when(found).await?.map_err(|source| match source {
-            Some(source) => self.failed(&source),
-            None => ObjstoreError::LocalDamaged {
+        self.wait_for(found).await?.map_err(|source| match source {
+            Some(source) => self.read_error(&source),
+            None => ObjstoreError::LocalCorrupt {
                 path: self.path.clone(),
-                what: format!("it is shorter than it was: part {number} is missing"),
+                detail: format!("it is shorter than it was: part {number} is missing"),
             },
         })
     }
 
     /// All digests, once the file was read to its end.
-    pub async fn whole(&self) -> Result<Arc<Fingerprint>, ObjstoreError> {
-        self.when(|known| known.whole.clone()).await?.map_err(|source| self.failed(&source))
+    pub async fn fingerprint(&self) -> Result<Arc<Fingerprint>, ObjstoreError> {
+        self.wait_for(|progress| progress.result.clone()).await?.map_err(|source| self.read_error(&source))
     }
 
     /// Whether a part's ETag is right.
-    pub async fn is_part(&self, number: u32, etag: &str) -> Result<bool, ObjstoreError> {
-        Ok(bare(etag) == hex(&self.part(number).await?))
+    pub async fn matches_part_etag(&self, number: u32, etag: &str) -> Result<bool, ObjstoreError> {
+        Ok(unquote_etag(etag) == hex(&self.part_md5(number).await?))
     }
 
-    async fn when<T>(&self, look: impl Fn(&Known) -> Option<T>) -> Result<T, ObjstoreError> {
-        let mut known = self.known.clone();
-        let ready = known.wait_for(|known| look(known).is_some()).await;
+    async fn wait_for<T>(&self, extract: impl Fn(&HashProgress) -> Option<T>) -> Result<T, ObjstoreError> {
+        let mut progress = self.progress.clone();
+        let ready = progress.wait_for(|progress| extract(progress).is_some()).await;
         // Only the end of this process ends the reading before it has said how it ended.
-        ready.ok().and_then(|known| look(&known)).ok_or(ObjstoreError::Cancelled)
+        ready.ok().and_then(|progress| extract(&progress)).ok_or(ObjstoreError::Cancelled)
     }
 
-    fn failed(&self, source: &std::io::Error) -> ObjstoreError {
+    fn read_error(&self, source: &std::io::Error) -> ObjstoreError {
         let source = std::io::Error::new(source.kind(), source.to_string());
         ObjstoreError::Local { path: self.path.clone(), source }
     }
@@ -100,37 +100,37 @@ impl Reading {
 
 impl Fingerprint {
     /// Reads a file and tells of each part. None: nobody waits any more.
-    fn read(
+    fn compute(
         file: &dyn LocalFile,
         size: u64,
         part_bytes: u64,
-        to: &watch::Sender<Known>,
+        tx: &watch::Sender<HashProgress>,
     ) -> std::io::Result<Option<Self>> {
         let mut buffer = vec![0; BUFFER_BYTES];
         let (mut whole, mut part) = (FileHasher::default(), Md5::new());
         let (mut length, mut in_part) = (0, 0);
-        let tell = |part: Md5| to.send_modify(|known| known.parts.push(part.finalize().into()));
+        let publish_part = |part: Md5| tx.send_modify(|progress| progress.parts.push(part.finalize().into()));
         while length < size {
-            if to.is_closed() {
+            if tx.is_closed() {
                 return Ok(None);
             }
-            let most = (part_bytes - in_part).min(size - length);
-            let read = usize::try_from(most).unwrap_or(BUFFER_BYTES).min(BUFFER_BYTES);
+            let remaining = (part_bytes - in_part).min(size - length);
+            let read = usize::try_from(remaining).unwrap_or(BUFFER_BYTES).min(BUFFER_BYTES);
             file.read_exact_at(&mut buffer[..read], length)?;
             whole.update(&buffer[..read]);
             part.update(&buffer[..read]);
             length += read as u64;
             in_part += read as u64;
             if in_part == part_bytes {
-                tell(std::mem::take(&mut part));
+                publish_part(std::mem::take(&mut part));
                 in_part = 0;
             }
         }
         // An empty file is one empty part.
         if in_part > 0 || size == 0 {
-            tell(part);
+            publish_part(part);
         }
-        let parts = to.borrow().parts.clone();
+        let parts = tx.borrow().parts.clone();
         Ok(Some(Self { blake3: whole.digest(), parts }))
     }
 
@@ -139,18 +139,18 @@ impl Fingerprint {
         if self.blake3 == job.blake3 {
             return Ok(());
         }
-        let what = "its digest is not that of what was dumped".to_owned();
-        Err(ObjstoreError::LocalDamaged { path: job.path.clone(), what })
+        let detail = "its digest is not that of what was dumped".to_owned();
+        Err(ObjstoreError::LocalCorrupt { path: job.path.clone(), detail })
     }
 
     /// Whether the object's ETag is right, sent in parts or, where there is one part, whole.
-    pub fn is_object(&self, etag: &str) -> bool {
-        let etag = bare(etag);
-        etag == self.of_parts() || (self.parts.len() == 1 && etag == hex(&self.parts[0]))
+    pub fn matches_object_etag(&self, etag: &str) -> bool {
+        let etag = unquote_etag(etag);
+        etag == self.multipart_etag() || (self.parts.len() == 1 && etag == hex(&self.parts[0]))
     }
 
     /// The ETag of an object that was sent in parts: the MD5 of the parts' MD5s, and their number.
-    pub fn of_parts(&self) -> String {
+    pub fn multipart_etag(&self) -> String {
         let mut digest = Md5::new();
         self.parts.iter().for_each(|part| digest.update(part));
         let digest: [u8; 16] = digest.finalize().into();
@@ -159,7 +159,7 @@ impl Fingerprint {
 }
 
 /// An ETag without its quotes; stores differ in sending them.
-pub fn bare(etag: &str) -> &str {
+pub fn unquote_etag(etag: &str) -> &str {
     etag.trim_matches('"')
 }
 
@@ -196,24 +196,29 @@ mod tests {
         UploadJob { key: String::new(), path: path.to_owned(), length, blake3, resume: None }
     }
 
-    async fn digests(path: &Path) {
+    async fn assert_known_digests(path: &Path) {
         let begin = |job: &UploadJob, part_bytes| {
-            Reading::begin(SystemFiles.open(&job.path).unwrap(), job, part_bytes)
+            BackgroundHasher::start(SystemFiles.open(&job.path).unwrap(), job, part_bytes)
         };
         let empty = begin(&job(path, b""), 5).unwrap();
-        assert!(empty.whole().await.unwrap().is_object("\"d41d8cd98f00b204e9800998ecf8427e\""));
-        assert_eq!(base64(&empty.part(1).await.unwrap()), "1B2M2Y8AsgTpgAmY7PhCfg==");
-        assert_eq!(empty.part(2).await.unwrap_err().code(), "local_damaged");
+        assert!(
+            empty.fingerprint().await.unwrap().matches_object_etag("\"d41d8cd98f00b204e9800998ecf8427e\"")
+        );
+        assert_eq!(base64(&empty.part_md5(1).await.unwrap()), "1B2M2Y8AsgTpgAmY7PhCfg==");
+        assert_eq!(empty.part_md5(2).await.unwrap_err().code(), "local_damaged");
         // md5 of "hello" and of " wor", "ld" by md5sum(1).
         let mut hello = job(path, b"hello world");
         let three = begin(&hello, 5).unwrap();
-        assert!(three.is_part(1, "5d41402abc4b2a76b9719d911017c592").await.unwrap());
-        assert!(!three.is_part(2, "5d41402abc4b2a76b9719d911017c592").await.unwrap());
-        assert!(three.is_part(4, "").await.is_err());
-        let three = three.whole().await.unwrap();
-        assert!(three.is_object(&format!("\"{}\"", three.of_parts())) && three.of_parts().ends_with("-3"));
-        let whole = begin(&hello, 11).unwrap().whole().await.unwrap();
-        assert!(whole.is_object("5eb63bbbe01eeed093cb22bb8f5acdc3"));
+        assert!(three.matches_part_etag(1, "5d41402abc4b2a76b9719d911017c592").await.unwrap());
+        assert!(!three.matches_part_etag(2, "5d41402abc4b2a76b9719d911017c592").await.unwrap());
+        assert!(three.matches_part_etag(4, "").await.is_err());
+        let three = three.fingerprint().await.unwrap();
+        assert!(
+            three.matches_object_etag(&format!("\"{}\"", three.multipart_etag()))
+                && three.multipart_etag().ends_with("-3")
+        );
+        let whole = begin(&hello, 11).unwrap().fingerprint().await.unwrap();
+        assert!(whole.matches_object_etag("5eb63bbbe01eeed093cb22bb8f5acdc3"));
         whole.check(&hello).unwrap();
         hello.blake3 = Blake3::of(b"hello word");
         assert_eq!(whole.check(&hello).unwrap_err().code(), "local_damaged");
@@ -222,14 +227,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn known_digests() {
+    async fn digests_match_known_values_on_current_thread() {
         let dir = tempfile::tempdir().unwrap();
-        digests(&dir.path().join("f")).await;
+        assert_known_digests(&dir.path().join("f")).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn known_digests_beside_everything_else() {
+    async fn digests_match_known_values_on_multi_thread() {
         let dir = tempfile::tempdir().unwrap();
-        digests(&dir.path().join("f")).await;
+        assert_known_digests(&dir.path().join("f")).await;
     }
 }

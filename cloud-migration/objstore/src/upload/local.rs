@@ -45,7 +45,7 @@ impl LocalFile for fs::File {
 
 /// Runs work that waits for the disk on a thread of its own; on a runtime of one thread (a simulation) here, so that the
 /// order of events stays determined. None: the runtime ends.
-pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::spawn_blocking(work).await.ok(),
         _ => Some(work()),

@@ -22,8 +22,8 @@ mod concurrency;
 mod events;
 mod fingerprint;
 mod local;
-mod parts;
-mod whole;
+mod multipart;
+mod single_put;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -38,8 +38,8 @@ use crate::target::Target;
 use flotilla_env::RateLimiter;
 
 use concurrency::ConcurrencyLimit;
-pub use events::{NoEvents, Started, UploadEvents};
-use fingerprint::Reading;
+pub use events::{MultipartUpload, NoopUploadEvents, UploadEvents};
+use fingerprint::BackgroundHasher;
 pub use local::{LocalFile, LocalFiles, SystemFiles};
 
 /// S3's rule: no upload has more parts.
@@ -51,7 +51,7 @@ pub const PART_BYTES_MAX: u64 = 5 << 30;
 
 /// How much is sent how fast.
 #[derive(Clone, Debug)]
-pub struct Limits {
+pub struct UploadLimits {
     /// A file of more bytes goes in parts.
     pub multipart_bytes: u64,
     /// The length of a part; grown where a file would need more than [`PARTS_MAX`].
@@ -64,7 +64,7 @@ pub struct Limits {
     pub part_bytes_min: u64,
 }
 
-impl Default for Limits {
+impl Default for UploadLimits {
     fn default() -> Self {
         Self {
             multipart_bytes: 100_000_000,
@@ -80,7 +80,7 @@ impl Default for Limits {
 #[derive(Clone)]
 pub struct Uploader {
     target: Target,
-    limits: Limits,
+    limits: UploadLimits,
     concurrency: ConcurrencyLimit,
     /// Requests that have passed it.
     in_flight: Arc<Mutex<usize>>,
@@ -106,12 +106,12 @@ pub struct UploadJob {
     /// Its digest, as it was dumped.
     pub blake3: Digest,
     /// An upload that was begun earlier, here or on another node.
-    pub resume: Option<Resume>,
+    pub resume: Option<ResumeState>,
 }
 
 /// An upload that was begun earlier.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Resume {
+pub struct ResumeState {
     /// What the store calls it.
     pub upload_id: String,
     /// The length of its parts.
@@ -122,18 +122,18 @@ pub struct Resume {
 
 /// A file that is at the store, whole and checked.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Uploaded {
+pub struct UploadedObject {
     /// The object's ETag, verbatim.
     pub etag: String,
     /// Its length.
     pub length: u64,
     /// Bytes that were at the store already, from an earlier try.
-    pub kept_bytes: u64,
+    pub reused_bytes: u64,
 }
 
 impl Uploader {
     /// An uploader for one target.
-    pub fn new(target: Target, limits: Limits) -> Self {
+    pub fn new(target: Target, limits: UploadLimits) -> Self {
         let concurrency = ConcurrencyLimit::new(limits.parallel_parts);
         let rate = RateLimiter::new(limits.bytes_per_second);
         Self { target, limits, concurrency, in_flight: Arc::default(), rate, files: Arc::new(SystemFiles) }
@@ -144,9 +144,9 @@ impl Uploader {
         Self { files, ..self }
     }
 
-    /// The same, with parts of other lengths: no part but the last is smaller than `least`.
-    pub fn with_parts(&self, part_bytes: u64, least: u64) -> Self {
-        let limits = Limits { multipart_bytes: 1, part_bytes, part_bytes_min: least, ..self.limits };
+    /// The same, with parts of other lengths: no part but the last is smaller than `part_bytes_min`.
+    pub fn with_parts(&self, part_bytes: u64, part_bytes_min: u64) -> Self {
+        let limits = UploadLimits { multipart_bytes: 1, part_bytes, part_bytes_min, ..self.limits };
         Self { limits, ..self.clone() }
     }
 
@@ -162,7 +162,7 @@ impl Uploader {
         job: &UploadJob,
         events: Arc<dyn UploadEvents>,
         cancel: &CancellationToken,
-    ) -> Result<Uploaded, ObjstoreError> {
+    ) -> Result<UploadedObject, ObjstoreError> {
         tokio::select! {
             biased;
             () = cancel.cancelled() => Err(ObjstoreError::Cancelled),
@@ -170,24 +170,28 @@ impl Uploader {
         }
     }
 
-    async fn send(&self, job: &UploadJob, events: Arc<dyn UploadEvents>) -> Result<Uploaded, ObjstoreError> {
+    async fn send(
+        &self,
+        job: &UploadJob,
+        events: Arc<dyn UploadEvents>,
+    ) -> Result<UploadedObject, ObjstoreError> {
         let part_bytes = self.part_bytes(job);
         let opened = self.files.open(&job.path);
         let file = opened.map_err(|source| ObjstoreError::Local { path: job.path.clone(), source })?;
-        let reading = Reading::begin(file.clone(), job, part_bytes)?;
-        if let Some(etag) = self.is_there(job, &reading).await? {
-            return Ok(Uploaded { etag, length: job.length, kept_bytes: job.length });
+        let hashing = BackgroundHasher::start(file.clone(), job, part_bytes)?;
+        if let Some(etag) = self.existing_etag(job, &hashing).await? {
+            return Ok(UploadedObject { etag, length: job.length, reused_bytes: job.length });
         }
-        let sending = parts::Sending { uploader: self, job, file, reading, part_bytes, events };
-        let (etag, kept_bytes) = if self.in_parts(job) {
-            Box::pin(sending.in_parts()).await?
+        let upload = multipart::FileUpload { uploader: self, job, file, hashing, part_bytes, events };
+        let (etag, reused_bytes) = if self.is_multipart(job) {
+            Box::pin(upload.put_multipart()).await?
         } else {
-            (sending.whole().await?, 0)
+            (upload.put_single().await?, 0)
         };
-        Ok(Uploaded { etag, length: job.length, kept_bytes })
+        Ok(UploadedObject { etag, length: job.length, reused_bytes })
     }
 
-    fn in_parts(&self, job: &UploadJob) -> bool {
+    fn is_multipart(&self, job: &UploadJob) -> bool {
         job.resume.is_some() || job.length > self.limits.multipart_bytes
     }
 
@@ -195,7 +199,7 @@ impl Uploader {
     fn part_bytes(&self, job: &UploadJob) -> u64 {
         match &job.resume {
             Some(resume) => resume.part_bytes.max(1),
-            None if self.in_parts(job) => {
+            None if self.is_multipart(job) => {
                 part_bytes(job.length, self.limits.part_bytes, self.limits.part_bytes_min)
             }
             None => job.length.max(1),
@@ -203,18 +207,22 @@ impl Uploader {
     }
 
     /// The object's ETag, if it is there as it should be.
-    async fn is_there(&self, job: &UploadJob, reading: &Reading) -> Result<Option<String>, ObjstoreError> {
+    async fn existing_etag(
+        &self,
+        job: &UploadJob,
+        hashing: &BackgroundHasher,
+    ) -> Result<Option<String>, ObjstoreError> {
         let stat = self.target.head(&job.key).await?;
         let Some(stat) = stat.filter(|stat| stat.length == job.length) else { return Ok(None) };
-        let print = reading.whole().await?;
-        print.check(job)?;
-        Ok(print.is_object(&stat.etag).then_some(stat.etag))
+        let fingerprint = hashing.fingerprint().await?;
+        fingerprint.check(job)?;
+        Ok(fingerprint.matches_object_etag(&stat.etag).then_some(stat.etag))
     }
 }
 
 /// The length of parts: as wished, within S3's rules, and large enough for no more than [`PARTS_MAX`] of them.
-pub fn part_bytes(length: u64, wished: u64, least: u64) -> u64 {
-    wished.clamp(least, PART_BYTES_MAX).max(length.div_ceil(PARTS_MAX))
+pub fn part_bytes(length: u64, requested: u64, part_bytes_min: u64) -> u64 {
+    requested.clamp(part_bytes_min, PART_BYTES_MAX).max(length.div_ceil(PARTS_MAX))
 }
 
 #[cfg(test)]
@@ -222,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_keep_the_rules() {
+    fn part_size_respects_s3_limits() {
         let mib = 1 << 20;
         assert_eq!(part_bytes(2_000 * mib, 16 * mib, PART_BYTES_MIN), 16 * mib);
         assert_eq!(part_bytes(2_000 * mib, 1, PART_BYTES_MIN), 5 * mib);

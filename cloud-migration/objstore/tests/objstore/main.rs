@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod migration_store;
 mod seaweed;
-mod speed;
-mod store;
 mod support;
+mod throughput;
 mod upload;
 mod verify;

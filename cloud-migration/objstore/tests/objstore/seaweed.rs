@@ -6,22 +6,23 @@ use std::time::{Duration, Instant};
 use crate::support::proxy::Fault;
 use crate::support::seaweed::Seaweed;
 use crate::support::{
-    BUCKET, MIB, MODES, Mode, bytes, credentials, impatient, job, open, open_with, record, send,
+    BUCKET, MIB, MODES, Mode, credentials, fast_retries, job, open, open_with, random_bytes, recorder,
+    upload_and_verify,
 };
-use flotilla_objstore::{Limits, Location, RequestOptions, Retries, Target, Uploader};
+use flotilla_objstore::{Location, RequestOptions, RetryPolicy, Target, UploadLimits, Uploader};
 use tokio_util::sync::CancellationToken;
 
-fn in_parts(parallel_parts: usize) -> Limits {
-    Limits {
+fn multipart_limits(parallel_parts: usize) -> UploadLimits {
+    UploadLimits {
         multipart_bytes: 5 * MIB as u64,
         part_bytes: 5 * MIB as u64,
         parallel_parts,
-        ..Limits::default()
+        ..UploadLimits::default()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_arrive_whole_whatever_is_in_the_way() {
+async fn uploads_survive_injected_faults() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     for mode in MODES {
         let dir = tempfile::tempdir().unwrap();
@@ -30,19 +31,19 @@ async fn files_arrive_whole_whatever_is_in_the_way() {
         let target = open(mode, &proxy.endpoint).await;
         target.check_writable().await.unwrap();
         // Every third part meets something else; but no part so often that its retries are used up.
-        let struck = std::sync::Mutex::new(std::collections::BTreeMap::<_, u32>::new());
-        let spares = move |part| {
-            let mut struck = struck.lock().unwrap();
-            let count = struck.entry(part).or_default();
+        let fault_counts = std::sync::Mutex::new(std::collections::BTreeMap::<_, u32>::new());
+        let is_exempt = move |part| {
+            let mut fault_counts = fault_counts.lock().unwrap();
+            let count = fault_counts.entry(part).or_default();
             *count += 1;
             *count > 3
         };
-        proxy.plan(move |seen| {
-            if seen.is_complete() && hits.fetch_add(1, std::sync::atomic::Ordering::SeqCst) == 0 {
+        proxy.set_plan(move |request| {
+            if request.is_complete() && hits.fetch_add(1, std::sync::atomic::Ordering::SeqCst) == 0 {
                 return Fault::LoseReply;
             }
-            match seen.part() {
-                Some(part) if seen.nth % 3 == 0 && !spares(part) => match seen.nth / 3 % 4 {
+            match request.part() {
+                Some(part) if request.nth % 3 == 0 && !is_exempt(part) => match request.nth / 3 % 4 {
                     0 => Fault::Status(503, "SlowDown"),
                     1 => Fault::Reset(MIB),
                     2 => Fault::FlipByte,
@@ -51,38 +52,46 @@ async fn files_arrive_whole_whatever_is_in_the_way() {
                 _ => Fault::Pass,
             }
         });
-        let uploader = Uploader::new(target, in_parts(4));
-        let heard = record();
-        let done =
-            send(&uploader, &job(dir.path(), "m1-a1/g1/large.kvd", &bytes(62 * MIB + 1)), &heard).await;
-        assert!(done.etag.contains("-13"), "{mode:?} {}", done.etag);
-        assert!(proxy.fired() >= 4, "{mode:?}: only {} faults", proxy.fired());
-        send(&uploader, &job(dir.path(), "m1-a1/g1/small.kvd", &bytes(MIB)), &record()).await;
+        let uploader = Uploader::new(target, multipart_limits(4));
+        let events = recorder();
+        let uploaded = upload_and_verify(
+            &uploader,
+            &job(dir.path(), "m1-a1/g1/large.kvd", &random_bytes(62 * MIB + 1)),
+            &events,
+        )
+        .await;
+        assert!(uploaded.etag.contains("-13"), "{mode:?} {}", uploaded.etag);
+        assert!(proxy.faults_injected() >= 4, "{mode:?}: only {} faults", proxy.faults_injected());
+        upload_and_verify(&uploader, &job(dir.path(), "m1-a1/g1/small.kvd", &random_bytes(MIB)), &recorder())
+            .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_store_is_killed_and_comes_back_in_mid_upload() {
+async fn upload_survives_store_restart() {
     let Some(mut server) = Seaweed::start(BUCKET) else { return };
     let dir = tempfile::tempdir().unwrap();
     for mode in MODES {
         let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         // After a kill this store takes 13 to 25 s to take writes again; the retries must outlast that.
-        let retries =
-            Retries { most: 30, first: Duration::from_millis(300), longest: Duration::from_secs(3) };
-        let options = RequestOptions { idle: Duration::from_secs(20), retries };
-        let uploader = Uploader::new(open_with(mode, &proxy.endpoint, options).await, in_parts(2));
-        proxy.plan(
-            |seen| if seen.part().is_some() { Fault::Delay(Duration::from_millis(60)) } else { Fault::Pass },
-        );
-        let job = job(dir.path(), &format!("m1-a1/{mode:?}.kvd"), &bytes(62 * MIB));
-        let record = record();
+        let retries = RetryPolicy {
+            retries_max: 30,
+            initial_delay: Duration::from_millis(300),
+            delay_max: Duration::from_secs(3),
+        };
+        let options = RequestOptions { idle_timeout: Duration::from_secs(20), retries };
+        let uploader = Uploader::new(open_with(mode, &proxy.endpoint, options).await, multipart_limits(2));
+        proxy.set_plan(|request| {
+            if request.part().is_some() { Fault::Delay(Duration::from_millis(60)) } else { Fault::Pass }
+        });
+        let job = job(dir.path(), &format!("m1-a1/{mode:?}.kvd"), &random_bytes(62 * MIB));
+        let events = recorder();
         let cancel = CancellationToken::new();
         let sending = tokio::spawn({
-            let (uploader, job, record) = (uploader.clone(), job.clone(), record.clone());
-            async move { uploader.upload(&job, record, &cancel).await }
+            let (uploader, job, events) = (uploader.clone(), job.clone(), events.clone());
+            async move { uploader.upload(&job, events, &cancel).await }
         });
-        while record.order.lock().len() < 4 {
+        while events.completion_order.lock().len() < 4 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let killed = Instant::now();
@@ -90,15 +99,15 @@ async fn the_store_is_killed_and_comes_back_in_mid_upload() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         server.restart(BUCKET);
         eprintln!("{mode:?}: the store takes writes again {:?} after the kill", killed.elapsed());
-        let done = sending.await.unwrap().unwrap();
+        let uploaded = sending.await.unwrap().unwrap();
         eprintln!(
             "{mode:?}: all is there {:?} after the kill, {} retries",
             killed.elapsed(),
-            record.retries.lock().len()
+            events.retries.lock().len()
         );
-        assert!(!record.retries.lock().is_empty(), "{mode:?}: nobody noticed the kill");
+        assert!(!events.retries.lock().is_empty(), "{mode:?}: nobody noticed the kill");
         let stored = uploader.target().get(&job.key).await.unwrap();
-        assert!(stored[..] == bytes(62 * MIB)[..] && done.length == job.length, "{mode:?}");
+        assert!(stored[..] == random_bytes(62 * MIB)[..] && uploaded.length == job.length, "{mode:?}");
         let resent = proxy.part_bytes() - job.length;
         // What was under way may have to go again, each part once for every time that the store was not there.
         eprintln!("{mode:?}: {resent} bytes of parts met the dead store or were sent again");
@@ -106,88 +115,94 @@ async fn the_store_is_killed_and_comes_back_in_mid_upload() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_node_goes_on_where_the_first_one_died() {
+async fn another_node_resumes_interrupted_upload() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     for mode in MODES {
-        let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (first_dir, second_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
-        proxy.plan(|seen| if seen.part().is_some_and(|part| part > 6) { Fault::Hang } else { Fault::Pass });
-        let content = bytes(62 * MIB);
-        let first = job(here.path(), "m1-a1/f.kvd", &content);
-        let heard = record();
+        proxy.set_plan(
+            |request| if request.part().is_some_and(|part| part > 6) { Fault::Hang } else { Fault::Pass },
+        );
+        let content = random_bytes(62 * MIB);
+        let first = job(first_dir.path(), "m1-a1/f.kvd", &content);
+        let events = recorder();
         let sending = tokio::spawn({
-            let (uploader, first, heard) =
-                (Uploader::new(target.clone(), in_parts(2)), first.clone(), heard.clone());
-            async move { uploader.upload(&first, heard, &CancellationToken::new()).await }
+            let (uploader, first, events) =
+                (Uploader::new(target.clone(), multipart_limits(2)), first.clone(), events.clone());
+            async move { uploader.upload(&first, events, &CancellationToken::new()).await }
         });
-        while heard.order.lock().len() < 6 || proxy.fired() < 2 {
+        while events.completion_order.lock().len() < 6 || proxy.faults_injected() < 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         sending.abort();
         assert!(sending.await.unwrap_err().is_cancelled());
-        proxy.plan(|_| Fault::Pass);
-        proxy.forget();
-        let mut second = job(there.path(), "m1-a1/f.kvd", &content);
-        second.resume = Some(heard.resume());
-        let done = send(&Uploader::new(target, in_parts(4)), &second, &record()).await;
-        assert_eq!(done.kept_bytes, 6 * 5 * MIB as u64, "{mode:?}");
+        proxy.set_plan(|_| Fault::Pass);
+        proxy.reset_request_log();
+        let mut second = job(second_dir.path(), "m1-a1/f.kvd", &content);
+        second.resume = Some(events.resume_state());
+        let uploaded =
+            upload_and_verify(&Uploader::new(target, multipart_limits(4)), &second, &recorder()).await;
+        assert_eq!(uploaded.reused_bytes, 6 * 5 * MIB as u64, "{mode:?}");
         assert_eq!(
             proxy.part_bytes(),
-            second.length - done.kept_bytes,
+            second.length - uploaded.reused_bytes,
             "{mode:?}: more was sent than was missing"
         );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_cancelled_leaves_nothing_at_the_store() {
+async fn cancelled_upload_cleans_up_completely() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     for mode in MODES {
         let dir = tempfile::tempdir().unwrap();
         let proxy = crate::support::proxy::start(&server.endpoint(), |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
-        proxy.plan(|seen| if seen.part().is_some_and(|part| part > 2) { Fault::Hang } else { Fault::Pass });
-        let uploader = Uploader::new(target.clone(), in_parts(4));
-        send(&uploader, &job(dir.path(), "m1-a1/done.kvd", &bytes(MIB)), &record()).await;
+        proxy.set_plan(
+            |request| if request.part().is_some_and(|part| part > 2) { Fault::Hang } else { Fault::Pass },
+        );
+        let uploader = Uploader::new(target.clone(), multipart_limits(4));
+        upload_and_verify(&uploader, &job(dir.path(), "m1-a1/done.kvd", &random_bytes(MIB)), &recorder())
+            .await;
         let cancel = CancellationToken::new();
-        let unfinished = job(dir.path(), "m1-a1/f.kvd", &bytes(40 * MIB));
+        let unfinished = job(dir.path(), "m1-a1/f.kvd", &random_bytes(40 * MIB));
         let stopping = async {
-            while proxy.fired() < 2 {
+            while proxy.faults_injected() < 2 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             cancel.cancel();
             Instant::now()
         };
-        let (ended, cancelled) = futures::join!(uploader.upload(&unfinished, record(), &cancel), stopping);
-        assert_eq!(ended.unwrap_err().code(), "cancelled");
+        let (result, cancelled) = futures::join!(uploader.upload(&unfinished, recorder(), &cancel), stopping);
+        assert_eq!(result.unwrap_err().code(), "cancelled");
         assert!(cancelled.elapsed() < Duration::from_secs(1), "{mode:?}: {:?}", cancelled.elapsed());
-        proxy.plan(|_| Fault::Pass);
-        assert_eq!(target.uploads("").await.unwrap().len(), 1, "{mode:?}");
+        proxy.set_plan(|_| Fault::Pass);
+        assert_eq!(target.list_uploads("").await.unwrap().len(), 1, "{mode:?}");
         assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 1, "{mode:?}");
-        assert_eq!(target.uploads("").await.unwrap(), [], "{mode:?}");
+        assert_eq!(target.list_uploads("").await.unwrap(), [], "{mode:?}");
         assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 1, "{mode:?}");
-        let left = target.objects("").await.unwrap();
-        assert!(left.iter().all(|object| object.key == "MIGRATION.json"), "{mode:?}: {left:?}");
+        let remaining = target.list_objects("").await.unwrap();
+        assert!(remaining.iter().all(|object| object.key == "MIGRATION.json"), "{mode:?}: {remaining:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_targets_are_told_apart() {
+async fn bad_targets_yield_distinct_error_codes() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     let open = |bucket: &str, credentials: &flotilla_objstore::Credentials| {
         let location = Location { url: format!("s3://{bucket}/p"), ..Location::default() };
-        Target::with(&location, credentials, impatient()).unwrap()
+        Target::with_credentials(&location, credentials, fast_retries()).unwrap()
     };
     let good = credentials(&server.endpoint());
     let wrong = good.clone().with("AWS_SECRET_ACCESS_KEY", "hush-hush");
-    let stranger = good.clone().with("AWS_ACCESS_KEY_ID", "stranger");
-    let nowhere = good.clone().with("AWS_ENDPOINT_URL", "http://127.0.0.1:9");
+    let unknown_key = good.clone().with("AWS_ACCESS_KEY_ID", "stranger");
+    let closed_port = good.clone().with("AWS_ENDPOINT_URL", "http://127.0.0.1:9");
     let cases = [
         (open("bucket", &wrong), "target_denied", false),
-        (open("bucket", &stranger), "target_denied", false),
+        (open("bucket", &unknown_key), "target_denied", false),
         (open("missing-bucket", &good), "target_no_bucket", false),
-        (open("bucket", &nowhere), "target_unreachable", true),
+        (open("bucket", &closed_port), "target_unreachable", true),
     ];
     for (target, code, retryable) in cases {
         let error = target.check_writable().await.expect_err(code);
@@ -199,7 +214,7 @@ async fn bad_targets_are_told_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manifest_is_written_once() {
+async fn manifest_is_never_overwritten() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     for mode in MODES {
         let target = open(mode, &server.endpoint()).await;
@@ -213,8 +228,8 @@ async fn a_manifest_is_written_once() {
         // Without the look before it, too.
         let error = target.put("MANIFEST.json", "{}".into(), true).await.unwrap_err();
         assert_eq!(error.code(), "target_exists", "{mode:?}: {error}");
-        target.acknowledge().await.unwrap();
-        target.acknowledge().await.unwrap();
+        target.seal().await.unwrap();
+        target.seal().await.unwrap();
         if mode == Mode::Store {
             let sealed = target.put("m1-a1/more.kvd", "x".into(), false).await.unwrap_err();
             assert!(sealed.to_string().contains("sealed"), "{sealed}");
@@ -223,27 +238,35 @@ async fn a_manifest_is_written_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_gives_out_urls_that_expire_and_only_to_whom_it_may() {
+async fn migration_store_requires_token_and_urls_expire() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
     let dir = tempfile::tempdir().unwrap();
-    let url =
-        crate::support::migration_store(&server.endpoint(), Duration::from_secs(1), Some("open sesame"))
-            .await;
+    let url = crate::support::start_migration_store(
+        &server.endpoint(),
+        Duration::from_secs(1),
+        Some("open sesame"),
+    )
+    .await;
     let mut location = Location { url: url.clone(), ..Location::default() };
     let with = |token: &str, location: &Location| {
         let credentials =
-            flotilla_objstore::Credentials::default().with(flotilla_objstore::STORE_TOKEN, token);
-        Target::with(location, &credentials, impatient()).unwrap()
+            flotilla_objstore::Credentials::default().with(flotilla_objstore::STORE_TOKEN_VAR, token);
+        Target::with_credentials(location, &credentials, fast_retries()).unwrap()
     };
     let error = with("wrong", &location).register().await.unwrap_err();
     assert_eq!((error.code(), error.is_retryable()), ("target_denied", false), "{error}");
     location.external_id = with("open sesame", &location).register().await.unwrap();
     let target = with("open sesame", &location);
     // At 8 MB/s each part's URL but the first ones expires while it waits; those refused are asked for again.
-    let limits = Limits { bytes_per_second: 8 << 20, ..in_parts(1) };
-    let heard = record();
-    send(&Uploader::new(target, limits), &job(dir.path(), "m1-a1/f.kvd", &bytes(25 * MIB)), &heard).await;
-    assert!(heard.retries.lock().contains(&flotilla_objstore::FailureClass::Denied), "no URL expired");
+    let limits = UploadLimits { bytes_per_second: 8 << 20, ..multipart_limits(1) };
+    let events = recorder();
+    upload_and_verify(
+        &Uploader::new(target, limits),
+        &job(dir.path(), "m1-a1/f.kvd", &random_bytes(25 * MIB)),
+        &events,
+    )
+    .await;
+    assert!(events.retries.lock().contains(&flotilla_objstore::FailureClass::Denied), "no URL expired");
     let other = Location { external_id: Some("0".repeat(32)), ..location };
     let error = with("open sesame", &other).has_manifest().await.unwrap_or(false);
     assert!(!error);
@@ -251,9 +274,9 @@ async fn a_store_gives_out_urls_that_expire_and_only_to_whom_it_may() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_prefix_of_odd_signs_is_taken_as_it_is() {
+async fn prefix_with_special_characters_is_not_escaped() {
     let Some(server) = Seaweed::start(BUCKET) else { return };
-    let target = crate::support::bucket(&server.endpoint(), "~bob/[a]*", impatient());
+    let target = crate::support::open_bucket(&server.endpoint(), "~bob/[a]*", fast_retries());
     target.put("m1-a1/x", "x".into(), false).await.unwrap();
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 1);
 }

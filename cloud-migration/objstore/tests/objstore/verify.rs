@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::support::fake::Fake;
+use crate::support::fake_s3::FakeS3;
 use crate::support::proxy::Fault;
-use crate::support::{MODES, Mode, open, record};
+use crate::support::{MODES, Mode, open, recorder};
 use flotilla_dump::{
     Codec, DumpWriter, FORMAT, FileHeader, MANIFEST_NAME, Manifest, ManifestFile, Position, RowKind, RowRef,
     ShardFacts, Sums,
 };
-use flotilla_objstore::{Chunk, Limits, ObjstoreError, Quiet, Target, UploadJob, Uploader, VerifyEvents};
+use flotilla_objstore::{
+    DumpItem, NoopVerifyEvents, ObjstoreError, Target, UploadJob, UploadLimits, Uploader, VerifyEvents,
+};
 use tokio_util::sync::CancellationToken;
 
 const SHARDS: u32 = 3;
@@ -21,11 +23,11 @@ fn key(shard: u32) -> String {
 }
 
 /// A dump file of a shard, and what the manifest says of it.
-fn file(shard: u32) -> (Vec<u8>, ManifestFile) {
-    file_of(shard, 1)
+fn dump_file(shard: u32) -> (Vec<u8>, ManifestFile) {
+    dump_file_of_migration(shard, 1)
 }
 
-fn file_of(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile) {
+fn dump_file_of_migration(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile) {
     let header = FileHeader {
         format: FORMAT,
         cluster: "c1".to_owned(),
@@ -42,7 +44,7 @@ fn file_of(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile) {
     };
     let mut writer = DumpWriter::new(Vec::new(), key(shard), header).unwrap();
     for number in 0..3_000_u32 {
-        let (name, value) = (format!("shard {shard} key {number:06}"), crate::support::bytes(60));
+        let (name, value) = (format!("shard {shard} key {number:06}"), crate::support::random_bytes(60));
         let row = RowRef {
             kind: RowKind::Data,
             key: name.as_bytes(),
@@ -69,17 +71,17 @@ fn file_of(shard: u32, migration: u64) -> (Vec<u8>, ManifestFile) {
 }
 
 /// Sends a whole dump.
-async fn dump(target: &Target) -> Manifest {
+async fn upload_dump(target: &Target) -> Manifest {
     let dir = tempfile::tempdir().unwrap();
-    let uploader = Uploader::new(target.clone(), Limits::default());
+    let uploader = Uploader::new(target.clone(), UploadLimits::default());
     let mut files = Vec::new();
     for shard in 0..SHARDS {
-        let (bytes, mut listed) = file(shard);
+        let (bytes, mut listed) = dump_file(shard);
         let path = dir.path().join(shard.to_string());
         std::fs::write(&path, &bytes).unwrap();
         let job =
             UploadJob { key: key(shard), path, length: listed.length, blake3: listed.blake3, resume: None };
-        listed.etag = uploader.upload(&job, record(), &CancellationToken::new()).await.unwrap().etag;
+        listed.etag = uploader.upload(&job, recorder(), &CancellationToken::new()).await.unwrap().etag;
         files.push(listed);
     }
     let mut sums = Sums::default();
@@ -99,103 +101,107 @@ async fn dump(target: &Target) -> Manifest {
     };
     target.put_plan("m1-a1", b"{}").await.unwrap();
     target.put_manifest(&manifest.to_json()).await.unwrap();
-    target.acknowledge().await.unwrap();
+    target.seal().await.unwrap();
     manifest
 }
 
 /// Changes an object behind everybody's back; the ETag stays what it was, as when a disk rots.
-fn rot(fake: &Fake, key: &str, change: impl FnOnce(&mut Vec<u8>)) {
+fn corrupt_object(fake: &FakeS3, key: &str, change: impl FnOnce(&mut Vec<u8>)) {
     let mut store = fake.store.lock();
     let found = store.objects.iter_mut().find(|(name, _)| name.ends_with(key)).expect("the object is there");
     change(&mut found.1.0);
 }
 
 #[derive(Default)]
-struct Heard(AtomicU64);
+struct VerifiedBytes(AtomicU64);
 
-impl VerifyEvents for Heard {
-    fn read(&self, bytes: u64) {
+impl VerifyEvents for VerifiedBytes {
+    fn bytes_verified(&self, bytes: u64) {
         self.0.fetch_add(bytes, Ordering::SeqCst);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_whole_dump_is_whole_and_comes_back() {
+async fn intact_dump_verifies() {
     for mode in MODES {
-        let fake = crate::support::fake::start().await;
+        let fake = crate::support::fake_s3::start().await;
         let target = open(mode, &fake.endpoint).await;
-        assert_eq!(target.verify(false, &Quiet).await.unwrap_err().code(), "object_missing", "{mode:?}");
+        assert_eq!(
+            target.verify(false, &NoopVerifyEvents).await.unwrap_err().code(),
+            "object_missing",
+            "{mode:?}"
+        );
         target.check_writable().await.unwrap();
-        let manifest = dump(&target).await;
-        let heard = Heard::default();
+        let manifest = upload_dump(&target).await;
+        let events = VerifiedBytes::default();
         for deep in [false, true] {
-            let verified = target.verify(deep, &heard).await.unwrap();
-            assert!(verified.wrong.is_empty(), "{mode:?}: {:?}", verified.wrong);
+            let verified = target.verify(deep, &events).await.unwrap();
+            assert!(verified.damaged.is_empty(), "{mode:?}: {:?}", verified.damaged);
             assert_eq!(verified.manifest, manifest);
             assert_eq!(verified.sums, deep.then_some(manifest.sums));
         }
-        assert_eq!(heard.0.load(Ordering::SeqCst), manifest.sums.data.bytes, "{mode:?}");
+        assert_eq!(events.0.load(Ordering::SeqCst), manifest.sums.data.bytes, "{mode:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_is_found_and_the_file_is_named() {
+async fn corruption_is_detected_and_names_the_file() {
     type Change = fn(&mut Vec<u8>);
     let flip: Change = |bytes| {
         let at = bytes.len() / 2;
         bytes[at] ^= 1
     };
     let cut: Change = |bytes| bytes.truncate(bytes.len() - 1);
-    let swap: Change = |bytes| *bytes = file(0).0;
+    let swap: Change = |bytes| *bytes = dump_file(0).0;
     // What happened, whether lengths and ETags betray it.
-    for (what, change, shallow) in
+    for (case, change, shallow) in
         [("flipped", flip, false), ("cut", cut, true), ("another file", swap, true)]
     {
-        let fake = crate::support::fake::start().await;
+        let fake = crate::support::fake_s3::start().await;
         let target = open(Mode::Bucket, &fake.endpoint).await;
-        dump(&target).await;
-        rot(&fake, &key(1), change);
-        if what == "another file" {
-            rot(&fake, &key(1), |bytes| bytes.extend_from_slice(b"longer"));
+        upload_dump(&target).await;
+        corrupt_object(&fake, &key(1), change);
+        if case == "another file" {
+            corrupt_object(&fake, &key(1), |bytes| bytes.extend_from_slice(b"longer"));
         }
-        let found = target.verify(false, &Quiet).await.unwrap().wrong;
-        assert_eq!(found.len(), usize::from(shallow), "{what}: {found:?}");
-        let found = target.verify(true, &Quiet).await.unwrap().wrong;
-        let [(wrong, error)] = &found[..] else { panic!("{what}: {found:?}") };
-        assert_eq!(*wrong, key(1));
-        assert_eq!((error.code(), error.is_retryable()), ("dump_damaged", false), "{what}: {error}");
+        let found = target.verify(false, &NoopVerifyEvents).await.unwrap().damaged;
+        assert_eq!(found.len(), usize::from(shallow), "{case}: {found:?}");
+        let found = target.verify(true, &NoopVerifyEvents).await.unwrap().damaged;
+        let [(damaged, error)] = &found[..] else { panic!("{case}: {found:?}") };
+        assert_eq!(*damaged, key(1));
+        assert_eq!((error.code(), error.is_retryable()), ("dump_damaged", false), "{case}: {error}");
         assert!(error.to_string().contains(&key(1)), "{error}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_is_missing_or_another_ones_copy_is_named() {
-    let fake = crate::support::fake::start().await;
+async fn missing_or_swapped_file_is_reported() {
+    let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
-    let manifest = dump(&target).await;
+    let manifest = upload_dump(&target).await;
     fake.store.lock().objects.retain(|name, _| !name.ends_with(&key(2)));
     // Shard 0's file in the place of shard 1's, with an ETag and a length that fit.
-    let other = file(0).0;
+    let other = dump_file(0).0;
     let length = manifest.files[1].length as usize;
-    rot(&fake, &key(1), |bytes| {
+    corrupt_object(&fake, &key(1), |bytes| {
         *bytes = other;
         bytes.resize(length, 0)
     });
-    let found = target.verify(true, &Quiet).await.unwrap().wrong;
-    let named: Vec<&str> = found.iter().map(|(key, _)| &key[..]).collect();
-    assert_eq!(named, [key(1), key(2)], "{found:?}");
+    let found = target.verify(true, &NoopVerifyEvents).await.unwrap().damaged;
+    let keys: Vec<&str> = found.iter().map(|(key, _)| &key[..]).collect();
+    assert_eq!(keys, [key(1), key(2)], "{found:?}");
 }
 
 /// Files that are whole, and not the ones that the manifest names.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_whole_file_in_the_wrong_place_is_found() {
-    let fake = crate::support::fake::start().await;
+async fn valid_file_under_wrong_key_is_detected() {
+    let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
-    let manifest = dump(&target).await;
+    let manifest = upload_dump(&target).await;
     // Another file of the same shard and length: only the digest tells. (A number in its header differs.)
-    let other = file_of(1, 2).0;
+    let other = dump_file_of_migration(1, 2).0;
     assert_eq!(other.len() as u64, manifest.files[1].length);
-    rot(&fake, &key(1), |bytes| *bytes = other);
+    corrupt_object(&fake, &key(1), |bytes| *bytes = other);
     // Shard 0's file, and a manifest that says so: only the header tells.
     let copy = manifest.files[0].clone();
     let mut files = manifest.files.clone();
@@ -204,9 +210,9 @@ async fn a_whole_file_in_the_wrong_place_is_found() {
     files.iter().for_each(|file| sums.add(&file.sums));
     let bytes = files.iter().map(|file| file.length).sum();
     let forged = Manifest { files, sums, bytes, ..manifest }.to_json();
-    rot(&fake, &key(2), |bytes| *bytes = file(0).0);
-    rot(&fake, MANIFEST_NAME, |bytes| *bytes = forged);
-    let found = target.verify(true, &Quiet).await.unwrap().wrong;
+    corrupt_object(&fake, &key(2), |bytes| *bytes = dump_file(0).0);
+    corrupt_object(&fake, MANIFEST_NAME, |bytes| *bytes = forged);
+    let found = target.verify(true, &NoopVerifyEvents).await.unwrap().damaged;
     let [(first, digest), (second, header)] = &found[..] else { panic!("{found:?}") };
     assert_eq!((first, second), (&key(1), &key(2)));
     assert!(
@@ -218,105 +224,108 @@ async fn a_whole_file_in_the_wrong_place_is_found() {
 
 /// A copy made by other tools has other ETags, and is as good as its bytes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_with_other_etags_passes_the_deep_look() {
-    let fake = crate::support::fake::start().await;
+async fn copy_with_different_etags_passes_deep_verify() {
+    let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
-    dump(&target).await;
+    upload_dump(&target).await;
     let copied =
         fake.store.lock().objects.iter_mut().find(|(name, _)| name.ends_with(&key(1))).map(|(_, object)| {
             object.1 = "\"0123-2\"".to_owned();
         });
     assert!(copied.is_some());
-    assert_eq!(target.verify(false, &Quiet).await.unwrap().wrong.len(), 1);
-    assert_eq!(target.verify(true, &Quiet).await.unwrap().wrong.len(), 0);
+    assert_eq!(target.verify(false, &NoopVerifyEvents).await.unwrap().damaged.len(), 1);
+    assert_eq!(target.verify(true, &NoopVerifyEvents).await.unwrap().damaged.len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manifest_that_is_newer_damaged_or_forged_is_refused() {
-    let fake = crate::support::fake::start().await;
+async fn newer_corrupt_or_forged_manifest_is_rejected() {
+    let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
-    let manifest = dump(&target).await;
+    let manifest = upload_dump(&target).await;
     let json = String::from_utf8(manifest.to_json()).unwrap();
     let forged = Manifest { files: manifest.files[1..].to_vec(), ..manifest.clone() };
     let mut outside = manifest.clone();
     outside.files[0].key = "../other".to_owned();
-    let mut endless = manifest.clone();
-    endless.files.iter_mut().for_each(|file| file.sums.data.rows = 1 << 63);
+    let mut overflowing = manifest.clone();
+    overflowing.files.iter_mut().for_each(|file| file.sums.data.rows = 1 << 63);
     let cases = [
         (json.replacen("\"format\":1", "\"format\":9,\"new\":[]", 1), "dump_newer"),
         (json[..json.len() - 9].to_owned(), "manifest_damaged"),
         (String::from_utf8(forged.to_json()).unwrap(), "manifest_damaged"),
         (String::from_utf8(outside.to_json()).unwrap(), "manifest_damaged"),
-        (String::from_utf8(endless.to_json()).unwrap(), "manifest_damaged"),
+        (String::from_utf8(overflowing.to_json()).unwrap(), "manifest_damaged"),
     ];
     for (text, code) in cases {
-        rot(&fake, MANIFEST_NAME, |bytes| *bytes = text.clone().into_bytes());
-        let error = target.verify(true, &Quiet).await.unwrap_err();
+        corrupt_object(&fake, MANIFEST_NAME, |bytes| *bytes = text.clone().into_bytes());
+        let error = target.verify(true, &NoopVerifyEvents).await.unwrap_err();
         assert_eq!((error.code(), error.is_retryable()), (code, false), "{error}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_download_that_breaks_off_goes_on_where_it_was() {
+async fn interrupted_download_resumes_at_offset() {
     for mode in MODES {
-        let fake = crate::support::fake::start().await;
+        let fake = crate::support::fake_s3::start().await;
         let proxy = crate::support::proxy::start(&fake.endpoint, |_| Fault::Pass).await;
         let target = open(mode, &proxy.endpoint).await;
-        let manifest = dump(&target).await;
+        let manifest = upload_dump(&target).await;
         // Twice for each file: half of what was asked for, then a broken connection.
         let hits = std::sync::Mutex::new(std::collections::BTreeMap::<String, u32>::new());
-        proxy.plan(move |seen| {
-            let is_file = seen.method == "GET" && seen.path.ends_with(".kvd");
+        proxy.set_plan(move |request| {
+            let is_file = request.method == "GET" && request.path.ends_with(".kvd");
             let mut hits = hits.lock().unwrap();
-            let count = hits.entry(seen.path.clone()).or_default();
+            let count = hits.entry(request.path.clone()).or_default();
             *count += u32::from(is_file);
-            if is_file && *count <= 2 { Fault::ShortReply } else { Fault::Pass }
+            if is_file && *count <= 2 { Fault::TruncateReply } else { Fault::Pass }
         });
-        let verified = target.verify(true, &Quiet).await.unwrap();
+        let verified = target.verify(true, &NoopVerifyEvents).await.unwrap();
         assert!(
-            verified.wrong.is_empty() && proxy.fired() == 6,
+            verified.damaged.is_empty() && proxy.faults_injected() == 6,
             "{mode:?}: {} {:?}",
-            proxy.fired(),
-            verified.wrong
+            proxy.faults_injected(),
+            verified.damaged
         );
-        let mut incoming = target.read_file(&manifest.files[0]);
+        let mut stream = target.read_file(&manifest.files[0]);
         let mut sums = Sums::default();
-        let mut ended = false;
-        while let Some(chunk) = incoming.next().await.unwrap() {
+        let mut saw_end = false;
+        while let Some(chunk) = stream.next().await.unwrap() {
             match chunk {
-                Chunk::Header(header) => assert_eq!((header.shard, header.cluster), (0, "c1".to_owned())),
-                Chunk::Rows(block) => block.rows.iter().for_each(|row| sums.add_row(row.as_ref())),
-                Chunk::End(_) => ended = true,
+                DumpItem::Header(header) => assert_eq!((header.shard, header.cluster), (0, "c1".to_owned())),
+                DumpItem::Rows(block) => block.rows.iter().for_each(|row| sums.add_row(row.as_ref())),
+                DumpItem::End(_) => saw_end = true,
             }
         }
-        assert!(ended && sums == manifest.files[0].sums, "{mode:?}");
-        proxy.plan(
-            |seen| if seen.path.ends_with(".kvd") { Fault::Status(503, "SlowDown") } else { Fault::Pass },
-        );
-        let mut incoming = target.read_file(&manifest.files[0]);
-        let error = incoming.next().await.unwrap_err();
+        assert!(saw_end && sums == manifest.files[0].sums, "{mode:?}");
+        proxy.set_plan(|request| {
+            if request.path.ends_with(".kvd") { Fault::Status(503, "SlowDown") } else { Fault::Pass }
+        });
+        let mut stream = target.read_file(&manifest.files[0]);
+        let error = stream.next().await.unwrap_err();
         assert_eq!((error.code(), error.is_retryable()), ("target_busy", true), "{mode:?}: {error}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_bucket_is_told_before_anything_is_written() {
-    let fake = crate::support::fake::start().await;
+async fn missing_bucket_is_reported_before_any_write() {
+    let fake = crate::support::fake_s3::start().await;
     let location = flotilla_objstore::Location {
         url: "s3://mistyped/p".to_owned(),
         ..flotilla_objstore::Location::default()
     };
-    let target =
-        Target::with(&location, &crate::support::credentials(&fake.endpoint), crate::support::impatient())
-            .unwrap();
+    let target = Target::with_credentials(
+        &location,
+        &crate::support::credentials(&fake.endpoint),
+        crate::support::fast_retries(),
+    )
+    .unwrap();
     let error = target.check_writable().await.unwrap_err();
     assert_eq!((error.code(), error.is_retryable()), ("target_no_bucket", false), "{error}");
     assert!(fake.store.lock().log.iter().all(|line| !line.starts_with("PUT")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn orphans_are_found_and_nothing_else_is_taken() {
-    let fake = crate::support::fake::start().await;
+async fn gc_deletes_only_orphans() {
+    let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
     let small = |key: &'static str| {
         let target = target.clone();
@@ -327,84 +336,87 @@ async fn orphans_are_found_and_nothing_else_is_taken() {
     {
         small(key).await.unwrap();
     }
-    dump(&target).await;
+    upload_dump(&target).await;
     target.create_upload("m1-a0/g1/s00001-0000.kvd", 3).await.unwrap();
     target.create_upload("m9-a1/g1/s00001-0000.kvd", 3).await.unwrap();
     let active = BTreeSet::from(["m9-a1".to_owned()]);
-    let orphans = target.orphans(&active).await.unwrap();
+    let orphans = target.find_orphans(&active).await.unwrap();
     let found: Vec<&str> = orphans.objects.iter().map(|object| &object.key[..]).collect();
     assert_eq!(found, ["m1-a0/g1/s00000-0000.kvd", "m1-a1/g1/left.kvd"]);
     assert_eq!(
         orphans.uploads.iter().map(|upload| &upload.key[..]).collect::<Vec<_>>(),
         ["m1-a0/g1/s00001-0000.kvd"]
     );
-    target.sweep(&orphans).await.unwrap();
-    assert_eq!(target.orphans(&active).await.unwrap(), flotilla_objstore::Orphans::default());
-    assert!(target.verify(true, &Quiet).await.unwrap().wrong.is_empty());
+    target.delete_orphans(&orphans).await.unwrap();
+    assert_eq!(target.find_orphans(&active).await.unwrap(), flotilla_objstore::Orphans::default());
+    assert!(target.verify(true, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
     assert_eq!(fake.store.lock().uploads.len(), 1, "the active migration's upload is left alone");
-    rot(&fake, MANIFEST_NAME, |bytes| bytes.truncate(10));
+    corrupt_object(&fake, MANIFEST_NAME, |bytes| bytes.truncate(10));
     assert!(
-        matches!(target.orphans(&active).await, Err(ObjstoreError::Manifest(_))),
+        matches!(target.find_orphans(&active).await, Err(ObjstoreError::Manifest(_))),
         "what protects cannot be read"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn parts_that_may_be_the_dumps_are_spared() {
-    let fake = crate::support::fake::start().await;
+async fn gc_spares_uploads_with_parts_under_manifest_keys() {
+    let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
-    dump(&target).await;
+    upload_dump(&target).await;
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
     for key in [&key(0), "m1-a1/g1/left.kvd"] {
         let upload = target.create_upload(key, 1).await.unwrap();
-        let url = target.presigned_part(key, &upload, 1).await.unwrap();
+        let url = target.presign_part(key, &upload, 1).await.unwrap();
         client.put(url).body("part").send().await.unwrap().error_for_status().unwrap();
     }
     target.create_upload(&key(1), 1).await.unwrap();
     assert_eq!(target.abort_empty_uploads("m1-a1").await.unwrap(), 1);
     target.create_upload(&key(2), 1).await.unwrap();
-    let orphans = target.orphans(&BTreeSet::new()).await.unwrap();
+    let orphans = target.find_orphans(&BTreeSet::new()).await.unwrap();
     assert_eq!((orphans.uploads.len(), orphans.spared.len()), (2, 1), "{orphans:?}");
-    target.sweep(&orphans).await.unwrap();
-    let left = target.uploads("").await.unwrap();
-    assert_eq!(left.into_iter().map(|upload| upload.key).collect::<Vec<_>>(), [key(0)]);
+    target.delete_orphans(&orphans).await.unwrap();
+    let remaining = target.list_uploads("").await.unwrap();
+    assert_eq!(remaining.into_iter().map(|upload| upload.key).collect::<Vec<_>>(), [key(0)]);
 }
 
 /// A migration may be called off between its manifest and its last word.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manifest_goes_with_the_objects_it_names_and_another_ones_stays() {
-    let fake = crate::support::fake::start().await;
+async fn delete_objects_removes_only_its_own_manifest() {
+    let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
-    dump(&target).await;
+    upload_dump(&target).await;
     target.put("m2-a1/g1/s00000-0000.kvd", "x".into(), false).await.unwrap();
     assert_eq!(target.delete_objects("m2-a1").await.unwrap(), 1);
-    assert!(target.verify(false, &Quiet).await.unwrap().wrong.is_empty(), "migration 1 is left alone");
+    assert!(
+        target.verify(false, &NoopVerifyEvents).await.unwrap().damaged.is_empty(),
+        "migration 1 is left alone"
+    );
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), u64::from(SHARDS) + 1);
     assert!(!target.has_manifest().await.unwrap(), "a manifest stands over objects that are gone");
-    dump(&target).await;
+    upload_dump(&target).await;
 }
 
 /// A migration may be called off when its store has just sealed it: there is nothing to tidy up but what was left over.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_store_has_sealed_stays() {
-    let fake = crate::support::fake::start().await;
+async fn sealed_dump_is_not_deleted() {
+    let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Store, &fake.endpoint).await;
     target.create_upload("m1-a1/g1/left.kvd", 1).await.unwrap();
-    dump(&target).await;
+    upload_dump(&target).await;
     assert_eq!(target.abort_uploads("m1-a1").await.unwrap(), 1);
     assert_eq!(target.delete_objects("m1-a1").await.unwrap(), 0);
-    assert!(target.verify(true, &Quiet).await.unwrap().wrong.is_empty());
+    assert!(target.verify(true, &NoopVerifyEvents).await.unwrap().damaged.is_empty());
 }
 
 /// A store is whatever answers at an address that somebody names.
 #[tokio::test]
-async fn an_answer_that_is_too_long_is_not_kept() {
+async fn oversized_response_is_rejected() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let talker = axum::Router::new().fallback(|| async { " ".repeat(9 * crate::support::MIB) });
-    tokio::spawn(async move { axum::serve(listener, talker).await.unwrap() });
-    let target = crate::support::bucket(&endpoint, "p", crate::support::impatient());
-    let error = target.objects("").await.unwrap_err();
+    let oversized_responder = axum::Router::new().fallback(|| async { " ".repeat(9 * crate::support::MIB) });
+    tokio::spawn(async move { axum::serve(listener, oversized_responder).await.unwrap() });
+    let target = crate::support::open_bucket(&endpoint, "p", crate::support::fast_retries());
+    let error = target.list_objects("").await.unwrap_err();
     assert!(error.to_string().contains("longer than"), "{error}");
 }
 
@@ -412,23 +424,23 @@ async fn an_answer_that_is_too_long_is_not_kept() {
 #[tokio::test]
 async fn futures_are_send() {
     fn is_send<T: Send>(_: T) {}
-    let fake = crate::support::fake::start().await;
+    let fake = crate::support::fake_s3::start().await;
     let target = open(Mode::Bucket, &fake.endpoint).await;
-    let uploader = Uploader::new(target.clone(), Limits::default());
-    let (bytes, listed) = file(0);
+    let uploader = Uploader::new(target.clone(), UploadLimits::default());
+    let (bytes, listed) = dump_file(0);
     let job = crate::support::job(tempfile::tempdir().unwrap().path(), "x", &bytes);
     let (active, orphans, cancel) =
         (BTreeSet::new(), flotilla_objstore::Orphans::default(), CancellationToken::new());
-    is_send(uploader.upload(&job, record(), &cancel));
-    is_send(target.verify(true, &Quiet));
-    is_send(target.orphans(&active));
-    is_send(target.sweep(&orphans));
+    is_send(uploader.upload(&job, recorder(), &cancel));
+    is_send(target.verify(true, &NoopVerifyEvents));
+    is_send(target.find_orphans(&active));
+    is_send(target.delete_orphans(&orphans));
     is_send(target.abort_uploads("x"));
     is_send(target.delete_objects("x"));
     is_send(target.check_writable());
     is_send(target.put_manifest(b""));
     is_send(target.register());
-    is_send(target.acknowledge());
+    is_send(target.seal());
     is_send(target.read_file(&listed));
     tokio::time::sleep(Duration::from_millis(1)).await;
 }

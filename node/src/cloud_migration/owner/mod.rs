@@ -19,7 +19,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_cloud_migration::{Record, work};
+use flotilla_cloud_migration::Job;
+use flotilla_cloud_migration::tasks::owner_tasks;
 use flotilla_env::Environment;
 use flotilla_raft_store::Store;
 use flotilla_types::NodeId;
@@ -27,63 +28,57 @@ use tokio::time::sleep_until;
 use tokio_util::sync::CancellationToken;
 
 use super::job_client::JobClient;
-use super::metrics::Metrics;
+use super::metrics::MigrationMetrics;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
-use crate::replica::peers::Peers;
+use crate::replica::peers::GroupClient;
 
 /// How often it is looked whether there is something to own.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts an owner for every migration that needs one, while this node leads the controller.
-pub struct Supervisor {
+pub struct OwnerSupervisor {
     pub node: NodeId,
     pub env: Environment,
     pub replicas: Replicas,
     pub topology: Topology,
-    pub peers: Peers,
+    pub peers: GroupClient,
     pub job_client: JobClient,
-    pub metrics: Metrics,
+    pub metrics: MigrationMetrics,
 }
 
-impl Supervisor {
+impl OwnerSupervisor {
     /// Runs until the node stops. `store` supplies the timer that the node's periodic tasks share.
     pub async fn run(self: Arc<Self>, store: Arc<Store>) {
         let mut owned: BTreeMap<u64, CancellationToken> = BTreeMap::new();
         loop {
-            owned.retain(|_, over| !over.is_cancelled());
-            for id in wanted(&self.replicas) {
+            owned.retain(|_, done| !done.is_cancelled());
+            for id in jobs_to_own(&self.replicas) {
                 if owned.contains_key(&id) {
                     continue;
                 }
-                let over = CancellationToken::new();
-                owned.insert(id, over.clone());
+                let done = CancellationToken::new();
+                owned.insert(id, done.clone());
                 let supervisor = self.clone();
                 self.env.spawner.spawn(async move {
-                    let _over = over.drop_guard();
-                    run::own(&supervisor, id).await;
+                    let _done_guard = done.drop_guard();
+                    run::run_owner(&supervisor, id).await;
                 });
             }
-            sleep_until(store.moment_in(LOOK_INTERVAL)).await;
+            sleep_until(store.aligned_deadline(POLL_INTERVAL)).await;
         }
     }
 }
 
 /// The migrations that this node is to own.
-fn wanted(replicas: &Replicas) -> Vec<u64> {
+fn jobs_to_own(replicas: &Replicas) -> Vec<u64> {
     let Some(group) = replicas.controller().filter(flotilla_raft_store::Group::is_leader) else {
         return Vec::new();
     };
-    group
-        .machine()
-        .migrations()
-        .values()
-        .filter(|record| needs_owner(record))
-        .map(|record| record.id)
-        .collect()
+    group.machine().migrations().values().filter(|job| needs_owner(job)).map(|job| job.id).collect()
 }
 
 /// Whether an owner has anything to do. What only nodes have to tidy up needs none.
-fn needs_owner(record: &Record) -> bool {
-    !record.state().is_terminal() || !work::of_owner(record).is_empty()
+fn needs_owner(job: &Job) -> bool {
+    !job.state().is_terminal() || !owner_tasks(job).is_empty()
 }

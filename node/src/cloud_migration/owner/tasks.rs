@@ -3,70 +3,72 @@
 use std::time::Duration;
 
 use flotilla_cloud_migration::command::{
-    CompensationDone, Empty, Frozen, Kind, OfGroup, Registered, SetProgress,
+    CompensationDone, Empty, GroupFrozen, GroupRef, Kind, SetExternalId, SetProgress,
 };
-use flotilla_cloud_migration::record::Ack;
-use flotilla_cloud_migration::work::Task;
-use flotilla_cloud_migration::{Command, Compensation, Failure, Freeze, Group, Record, State, Undo};
-use flotilla_dump::{Manifest, Plan};
+use flotilla_cloud_migration::job::FreezeAck;
+use flotilla_cloud_migration::tasks::OwnerTask;
+use flotilla_cloud_migration::{
+    Command, Compensation, CompensationKind, Job, JobFailure, JobFreeze, JobGroup, JobState,
+};
+use flotilla_dump::{DumpPlan, Manifest};
 use flotilla_env::Environment;
 use flotilla_env::failpoints::failpoint;
 use flotilla_objstore::ObjstoreError;
-use flotilla_proto::migration_v1::{ChangeResponse, Verdict};
+use flotilla_proto::migration_v1::{ChangeCode, ChangeResponse};
 use flotilla_types::{ConfigNum, GroupId};
 use futures::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::Supervisor;
+use super::OwnerSupervisor;
 use crate::cloud_migration::freeze::{self, FreezeSpec};
 use crate::cloud_migration::job_client::{JobClient, JobRpcError};
-use crate::cloud_migration::metrics::Metrics;
+use crate::cloud_migration::metrics::MigrationMetrics;
 use crate::cloud_migration::target;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
-use crate::replica::peers::Peers;
+use crate::replica::peers::GroupClient;
 
 /// How long a group stays read-only when it hears nothing of the owner: longer than finding a new one takes.
 pub(super) const FREEZE_LEASE: Duration = Duration::from_secs(30);
 /// How long a target that does not answer is asked before the migration gives up, while no writer waits for it.
-const TARGET_PATIENCE: Duration = Duration::from_secs(120);
+const TARGET_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long after a thaw its freeze comes again on a simulation's bad days.
-const LATE: Duration = Duration::from_millis(300);
+const LATE_FREEZE_DELAY: Duration = Duration::from_millis(300);
 
 /// An owner of one migration, under one epoch.
-pub(super) struct Owner {
+pub(super) struct JobOwner {
     pub env: Environment,
     pub replicas: Replicas,
     pub topology: Topology,
-    pub peers: Peers,
-    pub metrics: Metrics,
+    pub peers: GroupClient,
+    pub metrics: MigrationMetrics,
     pub job_client: JobClient,
     pub id: u64,
     pub epoch: u64,
     /// Held while the cluster's lock is renewed or given back; true once it was.
-    pub lock_given_back: Mutex<bool>,
+    pub lock_released: Mutex<bool>,
 }
 
 /// What became of a task.
-pub(super) enum Outcome {
+pub(super) enum TaskOutcome {
     /// The record says so.
     Done,
     /// Not yet, for this reason: try again.
-    Again(String),
+    Retry(String),
     /// The migration cannot go on.
-    Fail(Failure),
+    Fail(JobFailure),
 }
 
-impl From<JobRpcError> for Outcome {
+impl From<JobRpcError> for TaskOutcome {
     fn from(error: JobRpcError) -> Self {
-        Outcome::Again(error.to_string())
+        TaskOutcome::Retry(error.to_string())
     }
 }
 
-impl Owner {
-    pub fn new(supervisor: &Supervisor, id: u64, epoch: u64) -> Self {
+impl JobOwner {
+    pub fn new(supervisor: &OwnerSupervisor, id: u64, epoch: u64) -> Self {
         Self {
             env: supervisor.env.clone(),
             replicas: supervisor.replicas.clone(),
@@ -76,7 +78,7 @@ impl Owner {
             job_client: supervisor.job_client.clone(),
             id,
             epoch,
-            lock_given_back: Mutex::default(),
+            lock_released: Mutex::default(),
         }
     }
 
@@ -86,266 +88,280 @@ impl Owner {
     }
 
     /// A state was seen for the first time.
-    pub fn entered(&self, record: &Record) {
-        let (state, progress) = (record.state(), record.progress);
-        info!(migration = record.id, epoch = self.epoch, %state, progress, "migration state");
-        if let Some(error) = record.error.as_ref().filter(|_| state == State::Error) {
-            warn!(migration = record.id, code = error.code, phase = %error.phase(), message = error.message, "migration failed");
+    pub fn on_state_entered(&self, job: &Job) {
+        let (state, progress) = (job.state(), job.progress);
+        info!(migration = job.id, epoch = self.epoch, %state, progress, "migration state");
+        if let Some(error) = job.error.as_ref().filter(|_| state == JobState::Error) {
+            warn!(migration = job.id, code = error.code, phase = %error.phase(), message = error.message, "migration failed");
         }
         if state.is_terminal() {
-            let seconds = record.updated_ms.saturating_sub(record.created_ms) as f64 / 1000.0;
-            info!(migration = record.id, %state, seconds, "migration over");
-            self.metrics.over(record);
+            let seconds = job.updated_ms.saturating_sub(job.created_ms) as f64 / 1000.0;
+            info!(migration = job.id, %state, seconds, "migration over");
+            self.metrics.record_finished_job(job);
         }
     }
 
     /// Performs one task. `waited` is how long it has come to nothing.
-    pub fn perform<'a>(
+    pub fn execute<'a>(
         &'a self,
-        record: &'a Record,
-        task: &'a Task,
+        job: &'a Job,
+        task: &'a OwnerTask,
         waited: Duration,
-    ) -> BoxFuture<'a, Outcome> {
+    ) -> BoxFuture<'a, TaskOutcome> {
         match task {
-            Task::Begin => Box::pin(self.begin(record, waited)),
-            Task::Pin => Box::pin(self.pin(record, waited)),
-            Task::Freeze(gid) => Box::pin(self.freeze(record, *gid, waited)),
-            Task::Prove(gid) => Box::pin(self.prove(record, *gid)),
-            Task::Assign(gid) => Box::pin(self.assign(record, *gid, 0)),
-            Task::Advance(State::Upload) => Box::pin(self.plan(record, waited)),
-            Task::Advance(state) => Box::pin(self.advance(*state)),
-            Task::Finish => Box::pin(self.finish(record, waited)),
-            Task::Undo(owed) => Box::pin(self.undo(record, owed, waited)),
+            OwnerTask::Start => Box::pin(self.prepare(job, waited)),
+            OwnerTask::PinConfig => Box::pin(self.pin_config(job, waited)),
+            OwnerTask::Freeze(gid) => Box::pin(self.freeze(job, *gid, waited)),
+            OwnerTask::VerifyFreeze(gid) => Box::pin(self.prove(job, *gid)),
+            OwnerTask::Assign(gid) => Box::pin(self.assign(job, *gid, 0)),
+            OwnerTask::Advance(JobState::Upload) => Box::pin(self.upload_plan(job, waited)),
+            OwnerTask::Advance(state) => Box::pin(self.advance(*state)),
+            OwnerTask::Finish => Box::pin(self.upload_manifest(job, waited)),
+            OwnerTask::Compensate(compensation) => Box::pin(self.compensate(job, compensation, waited)),
         }
     }
 
-    async fn advance(&self, state: State) -> Outcome {
-        let to = SetProgress { state: state.into(), ..SetProgress::default() };
-        self.propose(Kind::SetProgress(to)).await.map_or_else(Outcome::from, |_| Outcome::Done)
+    async fn advance(&self, state: JobState) -> TaskOutcome {
+        let set_progress = SetProgress { state: state.into(), ..SetProgress::default() };
+        self.propose(Kind::SetProgress(set_progress))
+            .await
+            .map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
     }
 
     /// The target is there and free; a migration store has given a name.
-    async fn begin(&self, record: &Record, waited: Duration) -> Outcome {
-        if let Some(not_yet) = self.take_lock(record, waited).await {
-            return not_yet;
+    async fn prepare(&self, job: &Job, waited: Duration) -> TaskOutcome {
+        if let Some(outcome) = self.acquire_lock(job, waited).await {
+            return outcome;
         }
-        let name = async {
-            let target = target::open(&self.env, record)?;
+        let register = async {
+            let target = target::open(&self.env, job)?;
             if target.has_manifest().await? {
-                let url = record.target.clone().unwrap_or_default().url;
+                let url = job.target.clone().unwrap_or_default().url;
                 return Err(ObjstoreError::Exists { key: format!("{url}/MANIFEST.json") });
             }
-            if record.external_id.is_empty() { target.register().await } else { Ok(None) }
+            if job.external_id.is_empty() { target.register().await } else { Ok(None) }
         };
-        match name.await {
+        match register.await {
             Ok(None) => {}
             Ok(Some(external_id)) => {
-                if let Err(error) = self.propose(Kind::Registered(Registered { external_id })).await {
+                if let Err(error) = self.propose(Kind::SetExternalId(SetExternalId { external_id })).await {
                     return error.into();
                 }
             }
-            Err(error) => return self.at_target(record, &error, waited),
+            Err(error) => return self.target_error_outcome(job, &error, waited),
         }
         // What is not written yet when the groups are pinned is written while they are read-only. Who took a dump over pins nothing.
-        if record.freeze.is_none() {
+        if job.freeze.is_none() {
             self.job_client.flush_all().await;
         }
-        self.advance(State::Setup).await
+        self.advance(JobState::Setup).await
     }
 
     /// A target that does not answer is given time; one that says no is believed.
-    fn at_target(&self, record: &Record, error: &ObjstoreError, waited: Duration) -> Outcome {
-        let phase = record.state();
+    fn target_error_outcome(&self, job: &Job, error: &ObjstoreError, waited: Duration) -> TaskOutcome {
+        let phase = job.state();
         if !error.is_retryable() {
-            return Outcome::Fail(target::failure(error, phase));
+            return TaskOutcome::Fail(target::job_failure(error, phase));
         }
-        let frozen_ms = record.frozen_patience_ms();
-        if waited < frozen_ms.map_or(TARGET_PATIENCE, Duration::from_millis) {
-            return Outcome::Again(error.to_string());
+        let frozen_timeout_ms = job.frozen_timeout_ms();
+        if waited < frozen_timeout_ms.map_or(TARGET_TIMEOUT, Duration::from_millis) {
+            return TaskOutcome::Retry(error.to_string());
         }
-        Outcome::Fail(match frozen_ms {
-            Some(ms) => target::given_up_frozen(error, phase, ms),
-            None => target::given_up(error, phase, &format!("{} s", TARGET_PATIENCE.as_secs())),
+        TaskOutcome::Fail(match frozen_timeout_ms {
+            Some(ms) => target::frozen_timeout_failure(error, phase, ms),
+            None => target::timeout_failure(error, phase, &format!("{} s", TARGET_TIMEOUT.as_secs())),
         })
     }
 
-    async fn pin(&self, record: &Record, waited: Duration) -> Outcome {
-        match self.propose(Kind::Pin(Empty {})).await {
-            Ok(_) => Outcome::Done,
-            Err(JobRpcError::Refused { verdict: Verdict::Refused, message }) => {
-                let patience = record.options.clone().unwrap_or_default().filled().drain_timeout_ms;
-                if waited < Duration::from_millis(patience) {
-                    return Outcome::Again(message);
+    async fn pin_config(&self, job: &Job, waited: Duration) -> TaskOutcome {
+        match self.propose(Kind::PinConfig(Empty {})).await {
+            Ok(_) => TaskOutcome::Done,
+            Err(JobRpcError::Refused { verdict: ChangeCode::Refused, message }) => {
+                let timeout_ms = job.options.clone().unwrap_or_default().with_defaults().drain_timeout_ms;
+                if waited < Duration::from_millis(timeout_ms) {
+                    return TaskOutcome::Retry(message);
                 }
-                let message = format!("moves did not end within {patience} ms: {message}");
-                Outcome::Fail(failure("drain_timeout", record, message, true))
+                let message = format!("moves did not end within {timeout_ms} ms: {message}");
+                TaskOutcome::Fail(job_failure("drain_timeout", job, message, true))
             }
             Err(error) => error.into(),
         }
     }
 
-    async fn freeze(&self, record: &Record, gid: u64, waited: Duration) -> Outcome {
-        let Some(pinned) = record.freeze else { return Outcome::Again("nothing is pinned".to_owned()) };
-        match self.ask_to_freeze(record, gid, pinned).await {
+    async fn freeze(&self, job: &Job, gid: u64, waited: Duration) -> TaskOutcome {
+        let Some(job_freeze) = job.freeze else { return TaskOutcome::Retry("nothing is pinned".to_owned()) };
+        match self.request_freeze(job, gid, job_freeze).await {
             Ok(ack) => {
-                let frozen = Frozen { gid, freeze: pinned.id, ack: Some(ack) };
-                self.propose(Kind::Frozen(frozen)).await.map_or_else(Outcome::from, |_| Outcome::Done)
+                let frozen = GroupFrozen { gid, freeze: job_freeze.id, ack: Some(ack) };
+                self.propose(Kind::GroupFrozen(frozen))
+                    .await
+                    .map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
             }
-            Err(why) => {
-                let patience = record.options.clone().unwrap_or_default().filled().freeze_timeout_ms;
-                if waited < Duration::from_millis(patience) {
-                    return Outcome::Again(why.to_string());
+            Err(reason) => {
+                let timeout_ms = job.options.clone().unwrap_or_default().with_defaults().freeze_timeout_ms;
+                if waited < Duration::from_millis(timeout_ms) {
+                    return TaskOutcome::Retry(reason.to_string());
                 }
-                let silent: Vec<String> = record
+                let unfrozen: Vec<String> = job
                     .groups
                     .iter()
                     .filter(|group| !group.is_frozen())
                     .map(|group| group.gid.to_string())
                     .collect();
-                let groups = silent.join(", ");
-                let message = format!("groups {groups} did not become read-only within {patience} ms: {why}");
-                Outcome::Fail(failure("freeze_timeout", record, message, true))
+                let groups = unfrozen.join(", ");
+                let message =
+                    format!("groups {groups} did not become read-only within {timeout_ms} ms: {reason}");
+                TaskOutcome::Fail(job_failure("freeze_timeout", job, message, true))
             }
         }
     }
 
-    async fn ask_to_freeze(
+    async fn request_freeze(
         &self,
-        record: &Record,
+        job: &Job,
         gid: u64,
-        pinned: Freeze,
-    ) -> Result<Ack, crate::replica::reconciler::Failure> {
+        job_freeze: JobFreeze,
+    ) -> Result<FreezeAck, crate::replica::reconciler::ActionError> {
         let lease_ms = u64::try_from(FREEZE_LEASE.as_millis()).unwrap_or(u64::MAX);
-        let spec = FreezeSpec { freeze: pinned.id, migration: record.id, lease_ms };
+        let spec = FreezeSpec { freeze: job_freeze.id, migration: job.id, lease_ms };
         let peers = &self.peers;
-        freeze::freeze(peers, GroupId(gid), ConfigNum(pinned.config), spec).await
+        freeze::freeze(peers, GroupId(gid), ConfigNum(job_freeze.config), spec).await
     }
 
-    async fn prove(&self, record: &Record, gid: u64) -> Outcome {
-        let (Some(pinned), Some(group)) = (record.freeze, record.group(gid)) else {
-            return Outcome::Again("nothing is frozen".to_owned());
+    async fn prove(&self, job: &Job, gid: u64) -> TaskOutcome {
+        let (Some(job_freeze), Some(group)) = (job.freeze, job.group(gid)) else {
+            return TaskOutcome::Retry("nothing is frozen".to_owned());
         };
         let Some(ack) = group.ack else {
-            return Outcome::Again(format!("group {gid} has not acknowledged the freeze"));
+            return TaskOutcome::Retry(format!("group {gid} has not acknowledged the freeze"));
         };
-        let config = ConfigNum(pinned.config);
-        match freeze::prove(&self.peers, GroupId(gid), config, pinned.id, ack).await {
+        let config = ConfigNum(job_freeze.config);
+        match freeze::prove(&self.peers, GroupId(gid), config, job_freeze.id, ack).await {
             Ok(true) => {
-                let proven = Kind::Proven(OfGroup { gid });
-                self.propose(proven).await.map_or_else(Outcome::from, |_| Outcome::Done)
+                let proven = Kind::FreezeVerified(GroupRef { gid });
+                self.propose(proven).await.map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
             }
             Ok(false) => {
                 let message = format!(
                     "group {gid} was thawed or written to during the freeze: there is no single moment to carry"
                 );
-                Outcome::Fail(failure("freeze_broken", record, message, true))
+                TaskOutcome::Fail(job_failure("freeze_broken", job, message, true))
             }
-            Err(why) => Outcome::Again(why.to_string()),
+            Err(reason) => TaskOutcome::Retry(reason.to_string()),
         }
     }
 
     /// The plan is complete: it goes first, so that what lies in the store can be told to be whole.
-    async fn plan(&self, record: &Record, waited: Duration) -> Outcome {
+    async fn upload_plan(&self, job: &Job, waited: Duration) -> TaskOutcome {
         let files = match self.job_client.files(self.id).await {
             Ok(files) => files,
             Err(error) => return error.into(),
         };
-        let plan = Plan::of(record, &files).to_json();
-        let put = async { target::open(&self.env, record)?.put_plan(&record.folder(), &plan).await };
+        let plan = DumpPlan::from_job(job, &files).to_json();
+        let put = async { target::open(&self.env, job)?.put_plan(&job.directory(), &plan).await };
         match put.await {
-            Ok(()) => self.advance(State::Upload).await,
-            Err(error) => self.at_target(record, &error, waited),
+            Ok(()) => self.advance(JobState::Upload).await,
+            Err(error) => self.target_error_outcome(job, &error, waited),
         }
     }
 
     /// Everything is there: the manifest makes it a dump.
-    async fn finish(&self, record: &Record, waited: Duration) -> Outcome {
+    async fn upload_manifest(&self, job: &Job, waited: Duration) -> TaskOutcome {
         let files = match self.job_client.files(self.id).await {
             Ok(files) => files,
             Err(error) => return error.into(),
         };
-        let manifest = match Manifest::of(record, &files) {
+        let manifest = match Manifest::from_job(job, &files) {
             Ok(manifest) => manifest,
-            Err(error) => return Outcome::Fail(failure("manifest", record, error.to_string(), false)),
+            Err(error) => return TaskOutcome::Fail(job_failure("manifest", job, error.to_string(), false)),
         };
         let put = async {
             // No reason to fail a dump that is whole.
-            match target::open_hastily(&self.env, record)?.abort_empty_uploads(&record.folder()).await {
-                Ok(aborted) => self.metrics.aborted(aborted),
+            match target::open_fail_fast(&self.env, job)?.abort_empty_uploads(&job.directory()).await {
+                Ok(aborted) => self.metrics.add_aborted_uploads(aborted),
                 Err(error) => {
-                    warn!(migration = record.id, %error, "empty uploads may stay: see migration gc")
+                    warn!(migration = job.id, %error, "empty uploads may stay: see migration gc")
                 }
             }
-            let target = target::open(&self.env, record)?;
+            let target = target::open(&self.env, job)?;
             // The first of them may have been sent hours ago.
-            target.look_at_sent(&manifest).await?;
+            target.check_lengths_and_etags(&manifest).await?;
             target.put_manifest(&manifest.to_json()).await?;
-            target.acknowledge().await
+            target.seal().await
         };
         match put.await {
-            Ok(()) => self.advance(State::Done).await,
-            Err(error @ (ObjstoreError::NotFound { .. } | ObjstoreError::Replaced { .. })) => {
+            Ok(()) => self.advance(JobState::Done).await,
+            Err(error @ (ObjstoreError::NotFound { .. } | ObjstoreError::ManifestMismatch { .. })) => {
                 let message = format!(
                     "what was uploaded is not there any more ({error}): see who else removes or writes objects there, then retry"
                 );
-                Outcome::Fail(failure(error.code(), record, message, true))
+                TaskOutcome::Fail(job_failure(error.code(), job, message, true))
             }
-            Err(error) => self.at_target(record, &error, waited),
+            Err(error) => self.target_error_outcome(job, &error, waited),
         }
     }
 
-    async fn undo(&self, record: &Record, owed: &Compensation, waited: Duration) -> Outcome {
-        let undone = match owed.undo() {
-            Undo::Thaw => self.thaw(record, owed.of).await,
-            Undo::Store => self.tidy_store(record).await.map_err(|error| error.to_string()),
-            Undo::Local => return Outcome::Done,
+    async fn compensate(&self, job: &Job, compensation: &Compensation, waited: Duration) -> TaskOutcome {
+        let result = match compensation.undo() {
+            CompensationKind::Thaw => self.thaw(job, compensation.id).await,
+            CompensationKind::CleanStore => {
+                self.clean_up_target(job).await.map_err(|error| error.to_string())
+            }
+            CompensationKind::CleanNode => return TaskOutcome::Done,
         };
-        let unreached = undone.is_err();
-        if let Err(why) = undone {
-            if !thaws_by_itself(owed, waited) {
-                return Outcome::Again(why);
+        let thaw_unconfirmed = result.is_err();
+        if let Err(reason) = result {
+            if !is_freeze_lease_expired(compensation, waited) {
+                return TaskOutcome::Retry(reason);
             }
-            warn!(migration = record.id, gid = owed.of, why, "a silent group is left to thaw by itself");
+            warn!(
+                migration = job.id,
+                gid = compensation.id,
+                reason,
+                "a silent group is left to thaw by itself"
+            );
         }
-        let done = CompensationDone { undo: owed.undo, of: owed.of, unreached };
-        self.propose(Kind::CompensationDone(done)).await.map_or_else(Outcome::from, |_| Outcome::Done)
+        let done = CompensationDone { undo: compensation.undo, id: compensation.id, thaw_unconfirmed };
+        self.propose(Kind::CompensationDone(done)).await.map_or_else(TaskOutcome::from, |_| TaskOutcome::Done)
     }
 
-    async fn thaw(&self, record: &Record, gid: u64) -> Result<(), String> {
-        let pinned = record.freeze.ok_or("the migration has no freeze to thaw")?;
-        let config = pinned.config;
-        if self.topology.now().directory.torn_down(gid, config) {
+    async fn thaw(&self, job: &Job, gid: u64) -> Result<(), String> {
+        let job_freeze = job.freeze.ok_or("the migration has no freeze to thaw")?;
+        let config = job_freeze.config;
+        if self.topology.current().registry.is_torn_down(gid, config) {
             return Ok(());
         }
-        let thawed = freeze::thaw(&self.peers, GroupId(gid), ConfigNum(config), pinned.id).await;
-        thawed.map_err(|why| why.to_string())?;
+        let thawed = freeze::thaw(&self.peers, GroupId(gid), ConfigNum(config), job_freeze.id).await;
+        thawed.map_err(|reason| reason.to_string())?;
         if self.env.faults.fires(failpoint::LATE_FREEZE) {
-            sleep(LATE).await;
-            let refused = self.ask_to_freeze(record, gid, pinned).await;
+            sleep(LATE_FREEZE_DELAY).await;
+            let refused = self.request_freeze(job, gid, job_freeze).await;
             tracing::debug!(gid, ?refused, "a freeze after its thaw");
         }
         Ok(())
     }
 
-    async fn tidy_store(&self, record: &Record) -> Result<(), ObjstoreError> {
-        let target = target::open(&self.env, record)?;
-        let aborted = target.abort_uploads(&record.folder()).await?;
-        self.metrics.aborted(aborted);
-        let keep = record.options.as_ref().is_some_and(|options| options.keep_objects);
+    async fn clean_up_target(&self, job: &Job) -> Result<(), ObjstoreError> {
+        let target = target::open(&self.env, job)?;
+        let aborted = target.abort_uploads(&job.directory()).await?;
+        self.metrics.add_aborted_uploads(aborted);
+        let keep = job.options.as_ref().is_some_and(|options| options.keep_objects);
         if !keep {
-            target.delete_objects(&record.folder()).await?;
+            target.delete_objects(&job.directory()).await?;
         }
         Ok(())
     }
 
     /// Lets the groups' leases begin anew while the freeze is on, in the background: nothing waits for it.
-    pub fn renew_freezes(&self, record: &Record) {
-        let Some(pinned) = record.freeze.filter(|_| record.needs_freeze()) else { return };
-        for group in record.groups.iter().filter(|group| Group::is_frozen(group)) {
+    pub fn renew_freezes(&self, job: &Job) {
+        let Some(job_freeze) = job.freeze.filter(|_| job.needs_freeze()) else { return };
+        for group in job.groups.iter().filter(|group| JobGroup::is_frozen(group)) {
             let (peers, gid) = (self.peers.clone(), GroupId(group.gid));
             self.env.spawner.spawn(async move {
-                if let Err(why) = freeze::renew(&peers, gid, ConfigNum(pinned.config), pinned.id).await {
-                    tracing::debug!(%gid, %why, "freeze not renewed");
+                if let Err(reason) =
+                    freeze::renew(&peers, gid, ConfigNum(job_freeze.config), job_freeze.id).await
+                {
+                    tracing::debug!(%gid, %reason, "freeze not renewed");
                 }
             });
         }
@@ -354,12 +370,12 @@ impl Owner {
 
 /// Whether a thaw that has come to nothing for so long is nobody's business any more. The group's own lease has ended the freeze by now, or
 /// does so when it comes back; and joins, leaves and moves wait for this.
-fn thaws_by_itself(owed: &Compensation, waited: Duration) -> bool {
-    owed.undo() == Undo::Thaw && waited >= 2 * FREEZE_LEASE
+fn is_freeze_lease_expired(compensation: &Compensation, waited: Duration) -> bool {
+    compensation.undo() == CompensationKind::Thaw && waited >= 2 * FREEZE_LEASE
 }
 
-pub(super) fn failure(code: &str, record: &Record, message: String, retryable: bool) -> Failure {
-    Failure { code: code.to_owned(), phase: record.state, message, retryable }
+pub(super) fn job_failure(code: &str, job: &Job, message: String, retryable: bool) -> JobFailure {
+    JobFailure { code: code.to_owned(), phase: job.state, message, retryable }
 }
 
 #[cfg(test)]
@@ -367,10 +383,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dead_group_holds_up_moves_for_a_minute_at_most() {
-        let (thaw, store) = (Compensation::new(Undo::Thaw, 2), Compensation::new(Undo::Store, 0));
+    fn thaw_of_dead_group_is_skipped_after_one_minute() {
+        let (thaw, store) = (
+            Compensation::new(CompensationKind::Thaw, 2),
+            Compensation::new(CompensationKind::CleanStore, 0),
+        );
         let minute = Duration::from_secs(60);
-        assert!(thaws_by_itself(&thaw, minute) && !thaws_by_itself(&thaw, FREEZE_LEASE));
-        assert!(!thaws_by_itself(&store, 60 * minute), "what lies there stays there");
+        assert!(is_freeze_lease_expired(&thaw, minute) && !is_freeze_lease_expired(&thaw, FREEZE_LEASE));
+        assert!(!is_freeze_lease_expired(&store, 60 * minute), "what lies there stays there");
     }
 }

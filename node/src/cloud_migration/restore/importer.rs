@@ -6,20 +6,20 @@ use bytes::Bytes;
 use flotilla_dump::ManifestFile;
 use flotilla_proto::kv_v1::{Code, Command, Hint, Reply, command};
 use flotilla_proto::restore_v1::step_request::Step;
-use flotilla_proto::restore_v1::{Place, StepRequest, StepResponse};
+use flotilla_proto::restore_v1::{FileShard, StepRequest, StepResponse};
 use flotilla_raft_store::Group;
 use flotilla_shardkv::api::restore::RestoreRows;
-use flotilla_shardkv::export::heirs;
+use flotilla_shardkv::export::overlapping_shards;
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::{BACKOFF, RestoreError, Restorer, TRIES};
-use crate::replica::peers::Asked;
-use crate::replica::reconciler::Failure;
+use super::{ATTEMPTS_MAX, BACKOFF, RestoreError, Restorer};
+use crate::replica::peers::PeerResponse;
+use crate::replica::reconciler::ActionError;
 
 /// How long this node's own replica may take for a piece before the group is asked like any other.
-const OWN_TIMEOUT: Duration = Duration::from_secs(4);
+const LOCAL_PROPOSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The groups of an open restore.
 pub struct Importer {
@@ -33,87 +33,87 @@ pub struct Importer {
 impl Importer {
     /// Restores one file, unless every shard has all of it.
     #[cfg(test)]
-    pub async fn take<P: super::Pieces>(
+    pub async fn import_file<P: super::ChunkSource>(
         &self,
         index: u32,
         file: &ManifestFile,
         open: impl FnOnce() -> P,
     ) -> Result<(), RestoreError> {
         match super::repartition::Repartitioner::begin(self, index, file).await? {
-            Some(repartitioner) => repartitioner.take(open()).await,
+            Some(repartitioner) => repartitioner.import(open()).await,
             None => Ok(()),
         }
     }
 
     /// How many shards this cluster has.
-    pub(super) fn shards(&self) -> u32 {
+    pub(super) fn shard_count(&self) -> u32 {
         u32::try_from(self.config.shards.len()).expect("at most 16384")
     }
 
     /// The shards here that a file's rows go to.
-    pub(super) fn heirs(&self, file: &ManifestFile) -> impl Iterator<Item = ShardId> + use<> {
-        heirs(ShardId(file.shard), self.dumped_shards, self.shards())
+    pub(super) fn target_shards(&self, file: &ManifestFile) -> impl Iterator<Item = ShardId> + use<> {
+        overlapping_shards(ShardId(file.shard), self.dumped_shards, self.shard_count())
     }
 
     /// Commits a piece. Where this node leads it spares the network; whatever goes wrong there is found out the usual way.
-    pub(super) async fn rows(&self, gid: GroupId, encoded: Bytes) -> Result<(), RestoreError> {
-        if let Some(group) = self.restorer.replicas.shards(gid).filter(Group::is_leader)
-            && let Ok(command) = command_of(self.id, encoded.clone())
-            && let Ok(Ok(response)) = timeout(OWN_TIMEOUT, group.propose_rows(command)).await
+    pub(super) async fn commit_batch(&self, gid: GroupId, encoded: Bytes) -> Result<(), RestoreError> {
+        if let Some(group) = self.restorer.replicas.shard_group(gid).filter(Group::is_leader)
+            && let Ok(command) = decode_batch(self.id, encoded.clone())
+            && let Ok(Ok(response)) = timeout(LOCAL_PROPOSE_TIMEOUT, group.propose_bulk(command)).await
             && response.reply.is_some_and(|reply| reply.code() == Code::Ok)
         {
             return Ok(());
         }
-        self.step(gid, Step::Rows(encoded)).await.map(drop)
+        self.send_step(gid, Step::Rows(encoded)).await.map(drop)
     }
 
-    pub(super) async fn place(
+    pub(super) async fn import_position(
         &self,
         gid: GroupId,
         file: u32,
         shard: ShardId,
     ) -> Result<StepResponse, RestoreError> {
-        self.step(gid, Step::Place(Place { file, shard: shard.get() })).await
+        self.send_step(gid, Step::FileProgress(FileShard { file, shard: shard.get() })).await
     }
 
     // Tries again what may pass: every step may be repeated.
-    pub(super) async fn step(&self, gid: GroupId, step: Step) -> Result<StepResponse, RestoreError> {
+    pub(super) async fn send_step(&self, gid: GroupId, step: Step) -> Result<StepResponse, RestoreError> {
         let crc32c = if let Step::Rows(rows) = &step { crc32c::crc32c(rows) } else { 0 };
         let request = StepRequest { gid: gid.get(), restore: self.id, step: Some(step), crc32c };
         let (config, peers) = (ConfigNum(self.config.num), &self.restorer.peers);
-        let mut last = Failure(format!("group {gid} was not asked"));
-        for attempt in 1..=TRIES {
-            match peers.ask(gid, config, |peer| peer.restore(request.clone())).await {
-                Ok(answer) if answer.code() == Code::Ok => return Ok(answer),
-                Ok(answer) => {
-                    let said = format!("group {gid} answered {:?}: {}", answer.code(), answer.message);
-                    if matches!(answer.code(), Code::Invalid | Code::OutDated | Code::TooLarge) {
-                        return Err(RestoreError::Refused(said));
+        let mut last_error = ActionError(format!("group {gid} was not asked"));
+        for attempt in 1..=ATTEMPTS_MAX {
+            match peers.call(gid, config, |peer| peer.restore(request.clone())).await {
+                Ok(response) if response.code() == Code::Ok => return Ok(response),
+                Ok(response) => {
+                    let message = format!("group {gid} answered {:?}: {}", response.code(), response.message);
+                    if matches!(response.code(), Code::Invalid | Code::OutDated | Code::TooLarge) {
+                        return Err(RestoreError::Refused(message));
                     }
-                    last = Failure(said);
+                    last_error = ActionError(message);
                 }
-                Err(failure) => last = failure,
+                Err(failure) => last_error = failure,
             }
             sleep(BACKOFF.delay_after(attempt, &*self.restorer.env.random)).await;
         }
-        Err(last.into())
+        Err(last_error.into())
     }
 }
 
 /// The command that an encoded piece is.
-pub fn command_of(restore: u64, encoded: Bytes) -> Result<Command, Reply> {
+pub fn decode_batch(restore: u64, encoded: Bytes) -> Result<Command, Reply> {
     let rows = RestoreRows::decode(encoded);
     let rows = rows.map_err(|error| Reply::refused(Code::Invalid, format!("rows: {error}")))?;
     Ok(Command { kind: Some(command::Kind::RestoreRows(RestoreRows { restore, ..rows })) })
 }
 
-impl Asked for StepResponse {
-    fn parts(&self) -> (Code, Option<&Hint>, &str) {
+impl PeerResponse for StepResponse {
+    fn status_parts(&self) -> (Code, Option<&Hint>, &str) {
         (self.code(), self.hint.as_ref(), &self.message)
     }
 
     // A leader that is not ready has the last word: the others only know who leads.
-    fn wrong_place(&self) -> bool {
+    fn should_try_other_replica(&self) -> bool {
         self.code() == Code::WrongLeader
     }
 }

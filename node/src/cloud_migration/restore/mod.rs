@@ -31,21 +31,21 @@ use std::time::Duration;
 
 use flotilla_dump::DumpError;
 use flotilla_env::{Backoff, Environment};
-use flotilla_objstore::{Chunk, Incoming, ObjstoreError};
+use flotilla_objstore::{DumpItem, DumpStream, ObjstoreError};
 
 use crate::cloud_migration::job_client::{JobClient, JobRpcError};
-use crate::cloud_migration::jobs::Jobs;
+use crate::cloud_migration::jobs::JobCache;
 use crate::controller::topology::Topology;
 use crate::replica::Replicas;
-use crate::replica::peers::Peers;
-use crate::replica::reconciler::Failure;
+use crate::replica::peers::GroupClient;
+use crate::replica::reconciler::ActionError;
 
 #[cfg(test)]
-pub use protocol::Restore;
+pub use protocol::RestoreRun;
 pub use service::RestoreHandler;
 
 /// How often a step is attempted. Leaders change, and some steps wait for the disk.
-const TRIES: u32 = 12;
+const ATTEMPTS_MAX: u32 = 12;
 /// The delays between those attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(64), Duration::from_millis(2048));
 
@@ -55,8 +55,8 @@ pub struct Restorer {
     pub env: Environment,
     pub replicas: Replicas,
     pub topology: Topology,
-    pub peers: Peers,
-    pub jobs: Jobs,
+    pub peers: GroupClient,
+    pub jobs: JobCache,
     pub job_client: JobClient,
     /// The address that this node advertises.
     pub address: String,
@@ -75,10 +75,10 @@ pub enum RestoreError {
     Refused(String),
     /// A group does not answer.
     #[error(transparent)]
-    Group(#[from] Failure),
+    GroupUnreachable(#[from] ActionError),
     /// The cluster holds something else than the dump.
     #[error("the cluster holds {found} after the restore, the dump {expected}: it is not published")]
-    Differs {
+    ChecksumMismatch {
         /// What the manifest says.
         expected: String,
         /// What was counted.
@@ -98,8 +98,8 @@ impl RestoreError {
         match self {
             Self::Dump(error) => error.code(),
             Self::Refused(_) => "restore_refused",
-            Self::Group(_) => "group_unreachable",
-            Self::Differs { .. } => "restore_differs",
+            Self::GroupUnreachable(_) => "group_unreachable",
+            Self::ChecksumMismatch { .. } => "restore_differs",
             Self::LeftOpen(error) => error.code(),
         }
     }
@@ -108,19 +108,19 @@ impl RestoreError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Dump(error) => error.is_retryable(),
-            Self::Group(_) => true,
-            Self::Refused(_) | Self::Differs { .. } => false,
+            Self::GroupUnreachable(_) => true,
+            Self::Refused(_) | Self::ChecksumMismatch { .. } => false,
             Self::LeftOpen(error) => error.is_retryable(),
         }
     }
 
     /// Whether the same restore can never come to its end here: then it is given up at once.
-    pub fn is_hopeless(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         match self {
-            Self::Dump(ObjstoreError::Dump(DumpError::Newer { .. })) => true,
-            Self::Dump(error) => error.is_verdict(),
-            Self::Refused(_) | Self::Differs { .. } => true,
-            Self::Group(_) | Self::LeftOpen(_) => false,
+            Self::Dump(ObjstoreError::Dump(DumpError::UnsupportedFormat { .. })) => true,
+            Self::Dump(error) => error.is_corruption(),
+            Self::Refused(_) | Self::ChecksumMismatch { .. } => true,
+            Self::GroupUnreachable(_) | Self::LeftOpen(_) => false,
         }
     }
 }
@@ -129,21 +129,21 @@ impl From<JobRpcError> for RestoreError {
     fn from(error: JobRpcError) -> Self {
         match error {
             JobRpcError::Refused { message, .. } => Self::Refused(message),
-            JobRpcError::Unreachable(why) => {
-                Self::Group(Failure(format!("the controller does not answer: {why}")))
+            JobRpcError::Unreachable(reason) => {
+                Self::GroupUnreachable(ActionError(format!("the controller does not answer: {reason}")))
             }
         }
     }
 }
 
 /// Where the pieces of a file come from.
-pub trait Pieces: Send {
+pub trait ChunkSource: Send {
     /// The next one; none after the last.
-    fn next(&mut self) -> impl Future<Output = Result<Option<Chunk>, ObjstoreError>> + Send;
+    fn next(&mut self) -> impl Future<Output = Result<Option<DumpItem>, ObjstoreError>> + Send;
 }
 
-impl Pieces for Incoming {
-    async fn next(&mut self) -> Result<Option<Chunk>, ObjstoreError> {
+impl ChunkSource for DumpStream {
+    async fn next(&mut self) -> Result<Option<DumpItem>, ObjstoreError> {
         Self::next(self).await
     }
 }

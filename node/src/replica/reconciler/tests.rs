@@ -12,7 +12,7 @@ use flotilla_types::{
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::{ActionExecutor, Failure, carry_out};
+use super::{ActionError, ActionExecutor, run_action};
 
 /// Counts up to an end, one step at a time.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ impl StateMachine for Counter {
     type Command = Command;
     type Response = Command;
     type Query = ();
-    type Answer = ();
+    type QueryResult = ();
     type Action = u64;
     type Outcome = ();
 
@@ -81,33 +81,33 @@ impl StateMachine for Counter {
 }
 
 /// Does every step, and says what follows without a look at the state.
-struct Steps {
+struct StepExecutor {
     group: Group<Counter>,
     /// While this step is being done, somebody else brings the state to its end.
-    overtaken: u64,
+    preempt_at: u64,
     done: Arc<Mutex<Vec<u64>>>,
 }
 
-impl ActionExecutor<Counter> for Steps {
-    fn execute(&self, step: u64) -> BoxFuture<'static, Result<(), Failure>> {
+impl ActionExecutor<Counter> for StepExecutor {
+    fn execute(&self, step: u64) -> BoxFuture<'static, Result<(), ActionError>> {
         self.done.lock().push(step);
-        let (group, overtaken) = (self.group.clone(), step == self.overtaken);
+        let (group, is_preempted) = (self.group.clone(), step == self.preempt_at);
         Box::pin(async move {
-            if overtaken {
-                group.propose(Command::End).await.map_err(|error| Failure(error.to_string()))?;
+            if is_preempted {
+                group.propose(Command::End).await.map_err(|error| ActionError(error.to_string()))?;
             }
             Ok(())
         })
     }
 
-    fn next(&self, step: &u64, (): &()) -> Option<u64> {
+    fn next_action(&self, step: &u64, (): &()) -> Option<u64> {
         Some(step + 1).filter(|next| *next < END)
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_run_of_steps_ends_where_the_state_goes_another_way() {
-    for (overtaken, steps) in [(END, END), (5, 6)] {
+async fn pipeline_stops_when_state_diverges() {
+    for (preempt_at, steps) in [(END, END), (5, 6)] {
         let dir = tempfile::tempdir().expect("temporary directory");
         let env = Environment::real();
         let store = StoreOptions::new(dir.path(), ClusterId(1), NodeId(1));
@@ -119,8 +119,8 @@ async fn a_run_of_steps_ends_where_the_state_goes_another_way() {
         group.watch().wait_for(|now| now.role == Role::Leader).await.expect("it leads");
 
         let done = Arc::default();
-        let executor = Steps { group: group.clone(), overtaken, done: Arc::clone(&done) };
-        assert_eq!(carry_out(&group, &executor, 0, &env).await, Ok(()));
+        let executor = StepExecutor { group: group.clone(), preempt_at, done: Arc::clone(&done) };
+        assert_eq!(run_action(&group, &executor, 0, &env).await, Ok(()));
         assert_eq!(*done.lock(), (0..steps).collect::<Vec<_>>());
         assert!(group.actions().is_empty(), "all steps that were done are recorded");
 

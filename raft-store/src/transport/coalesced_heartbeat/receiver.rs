@@ -12,81 +12,81 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Status, Streaming};
 
 use crate::ids::ReplicaId;
-use crate::transport::server::{HELLO_PATIENCE, Listener, RaftServer};
+use crate::transport::server::{HELLO_TIMEOUT, RaftServer, RoutedHeartbeat};
 
 /// Whoever asked has given up long before.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Past so many open ones no more are read. Replicas whose disk hangs answer late, and must not hold up the others before that.
-const OPEN_MAX: usize = 8 * GROUPS_MAX;
+const PENDING_REPLIES_MAX: usize = 8 * GROUPS_MAX;
 /// Whoever has heard nothing for so long follows somebody else.
-const RECENT: Duration = Duration::from_secs(1);
+const RECENT_HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// A stream of heartbeats.
 pub(crate) struct HeartbeatReceiver {
     server: RaftServer,
     heartbeats: Streaming<pb::Heartbeats>,
     /// By when some replica here must have been meant.
-    hello_until: Instant,
+    hello_deadline: Instant,
     /// What is being answered.
-    open: FuturesUnordered<BoxFuture<'static, pb::HeartbeatReply>>,
+    pending: FuturesUnordered<BoxFuture<'static, pb::HeartbeatReply>>,
     /// Whether the last message spoke to several replicas: they answer in the same moment.
-    several: bool,
+    is_batched: bool,
     /// When each replica heard the last one.
-    heard: BTreeMap<ReplicaId, Instant>,
+    last_heartbeat: BTreeMap<ReplicaId, Instant>,
 }
 
 impl HeartbeatReceiver {
     pub fn new(server: RaftServer, heartbeats: Streaming<pb::Heartbeats>) -> Self {
-        let hello_until = Instant::now() + HELLO_PATIENCE;
-        let (open, heard) = (FuturesUnordered::new(), BTreeMap::new());
-        Self { server, heartbeats, hello_until, open, several: false, heard }
+        let hello_deadline = Instant::now() + HELLO_TIMEOUT;
+        let (pending, last_heartbeat) = (FuturesUnordered::new(), BTreeMap::new());
+        Self { server, heartbeats, hello_deadline, pending, is_batched: false, last_heartbeat }
     }
 
     /// The answers, until the node says no more.
     pub fn replies(self) -> impl Stream<Item = Result<pb::HeartbeatReplies, Status>> + Send + 'static {
-        stream::unfold(self, |mut hearing| async move {
-            let replies = hearing.next().await?;
-            Some((Ok(pb::HeartbeatReplies { replies }), hearing))
+        stream::unfold(self, |mut receiver| async move {
+            let replies = receiver.next_replies().await?;
+            Some((Ok(pb::HeartbeatReplies { replies }), receiver))
         })
     }
 
-    async fn next(&mut self) -> Option<Vec<pb::HeartbeatReply>> {
+    async fn next_replies(&mut self) -> Option<Vec<pb::HeartbeatReply>> {
         loop {
             tokio::select! {
                 biased;
-                Some(first) = self.open.next() => {
+                Some(first) = self.pending.next() => {
                     let mut replies = vec![first];
-                    if self.several {
+                    if self.is_batched {
                         tokio::task::yield_now().await;
-                        while let Some(Some(reply)) = self.open.next().now_or_never() {
+                        while let Some(Some(reply)) = self.pending.next().now_or_never() {
                             replies.push(reply);
                         }
                     }
                     return Some(replies);
                 }
-                message = self.heartbeats.message(), if self.open.len() <= OPEN_MAX => self.hear(message.ok()??),
-                () = sleep_until(self.hello_until), if self.heard.is_empty() => return None,
+                message = self.heartbeats.message(), if self.pending.len() <= PENDING_REPLIES_MAX => self.dispatch(message.ok()??),
+                () = sleep_until(self.hello_deadline), if self.last_heartbeat.is_empty() => return None,
             }
         }
     }
 
     /// Passes heartbeats on to those that they are for.
-    fn hear(&mut self, message: pb::Heartbeats) {
-        self.several = message.heartbeats.len() > 1;
+    fn dispatch(&mut self, message: pb::Heartbeats) {
+        self.is_batched = message.heartbeats.len() > 1;
         // A node has one for each group at most, and one for the controller.
-        for pb::Heartbeat { number, request } in message.heartbeats.into_iter().take(GROUPS_MAX + 1) {
-            let listener = request.and_then(|request| self.server.listener(request).ok());
-            if let Some(listener) = &listener {
-                self.heard.insert(listener.replica, Instant::now());
+        for pb::Heartbeat { id, request } in message.heartbeats.into_iter().take(GROUPS_MAX + 1) {
+            let routed = request.and_then(|request| self.server.route_heartbeat(request).ok());
+            if let Some(routed) = &routed {
+                self.last_heartbeat.insert(routed.replica, Instant::now());
             }
-            self.open.push(Box::pin(async move {
-                let reply = match listener {
-                    Some(Listener { handler, request, .. }) => {
-                        timeout(ANSWER_MAX, handler.heartbeat(request)).await.ok().and_then(Result::ok)
+            self.pending.push(Box::pin(async move {
+                let reply = match routed {
+                    Some(RoutedHeartbeat { handler, request, .. }) => {
+                        timeout(REPLY_TIMEOUT, handler.heartbeat(request)).await.ok().and_then(Result::ok)
                     }
                     None => None,
                 };
-                pb::HeartbeatReply { number, reply }
+                pb::HeartbeatReply { id, reply }
             }));
         }
     }
@@ -95,8 +95,10 @@ impl HeartbeatReceiver {
 /// With a leader's process all of its streams end.
 impl Drop for HeartbeatReceiver {
     fn drop(&mut self) {
-        for (replica, _) in self.heard.iter().filter(|(_, at)| at.elapsed() <= RECENT) {
-            self.server.stream_ended(*replica);
+        for (replica, _) in
+            self.last_heartbeat.iter().filter(|(_, at)| at.elapsed() <= RECENT_HEARTBEAT_AGE_MAX)
+        {
+            self.server.on_stream_closed(*replica);
         }
     }
 }

@@ -13,102 +13,113 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use crate::group::heartbeat::has_begun;
+use crate::group::heartbeat::is_at_tick;
 use crate::transport::peer_client::{PeerClient, RaftClient};
 
 /// Messages that HTTP/2 has not taken yet: more than a few mean that nothing goes.
-const UNSENT_MAX: usize = 16;
+const UNSENT_MESSAGES_MAX: usize = 16;
 
 /// One heartbeat, and who waits for its answer.
-struct Ask {
+struct PendingHeartbeat {
     request: pb::AppendRequest,
-    reply: Reply,
+    reply: ReplySender,
 }
 
 /// Takes an answer, or none if there is no such replica; or why the stream has ended.
-type Reply = oneshot::Sender<Result<Option<pb::AppendReply>, Status>>;
+type ReplySender = oneshot::Sender<Result<Option<pb::AppendReply>, Status>>;
 
 /// The ways to other nodes, by their addresses. Shared by all groups of a node.
 #[derive(Default)]
-pub(crate) struct HeartbeatSenders(Mutex<BTreeMap<String, mpsc::Sender<Ask>>>);
+pub(crate) struct HeartbeatSenders(Mutex<BTreeMap<String, mpsc::Sender<PendingHeartbeat>>>);
 
 impl HeartbeatSenders {
     /// The way that a link takes, and whether it is a new one.
-    fn of(&self, link: &PeerClient) -> Result<(mpsc::Sender<Ask>, bool), Status> {
-        let address = link.address();
+    fn get_or_spawn(
+        &self,
+        peer_client: &PeerClient,
+    ) -> Result<(mpsc::Sender<PendingHeartbeat>, bool), Status> {
+        let address = peer_client.address();
         let mut heartbeat_senders = self.0.lock();
-        if let Some(way) = heartbeat_senders.get(&address).filter(|way| !way.is_closed()) {
-            return Ok((way.clone(), false));
+        if let Some(queue) = heartbeat_senders.get(&address).filter(|queue| !queue.is_closed()) {
+            return Ok((queue.clone(), false));
         }
-        let client = link.client_at(&address, ConnectionClass::Heartbeat);
+        let client = peer_client.client_at(&address, ConnectionClass::Heartbeat);
         let client = client.map_err(|error| Status::unavailable(error.to_string()))?;
-        let (way, asked) = mpsc::channel(GROUPS_MAX);
-        let beats = Beats::of(link);
-        link.links.spawner.spawn(carry(client, asked, beats));
+        let (queue, receiver) = mpsc::channel(GROUPS_MAX);
+        let schedule = HeartbeatSchedule::from_client(peer_client);
+        peer_client.peers.spawner.spawn(run_stream(client, receiver, schedule));
         // Nodes come back at other addresses.
-        heartbeat_senders.retain(|_, way| !way.is_closed());
-        heartbeat_senders.insert(address, way.clone());
-        Ok((way, true))
+        heartbeat_senders.retain(|_, queue| !queue.is_closed());
+        heartbeat_senders.insert(address, queue.clone());
+        Ok((queue, true))
     }
 }
 
 /// When heartbeats come.
-struct Beats {
+struct HeartbeatSchedule {
     /// Those of all groups come every `interval`, counted from here.
-    since: Instant,
+    origin: Instant,
     interval: Duration,
     /// A little less than a group waits for an answer before it asks again.
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl Beats {
-    fn of(link: &PeerClient) -> Self {
-        let timings = link.timings();
+impl HeartbeatSchedule {
+    fn from_client(peer_client: &PeerClient) -> Self {
+        let timings = peer_client.timings();
         Self {
-            since: link.links.since,
+            origin: peer_client.peers.heartbeat_origin,
             interval: Duration::from_millis(timings.heartbeat_ms),
-            patience: Duration::from_millis(timings.answer_ms_max() * 4 / 5),
+            timeout: Duration::from_millis(timings.heartbeat_reply_ms_max() * 4 / 5),
         }
     }
 }
 
 /// Sends one heartbeat, which says whom it is for, and waits for its answer.
-pub(crate) async fn ask(link: &PeerClient, request: &pb::AppendRequest) -> Result<pb::AppendReply, Status> {
-    let mut answer = Err(ended());
+pub(crate) async fn send_heartbeat(
+    peer_client: &PeerClient,
+    request: &pb::AppendRequest,
+) -> Result<pb::AppendReply, Status> {
+    let mut result = Err(stream_ended_error());
     for _ in 0..2 {
-        let (way, new) = link.links.heartbeat_senders.of(link)?;
-        let (reply, answered) = oneshot::channel();
+        let (queue, is_new_stream) = peer_client.peers.heartbeat_senders.get_or_spawn(peer_client)?;
+        let (reply, reply_receiver) = oneshot::channel();
         // What cannot be sent is dropped, and its reply with it.
-        drop(way.send(Ask { request: request.clone(), reply }).await);
-        answer = answered.await.unwrap_or_else(|_| Err(ended()));
+        drop(queue.send(PendingHeartbeat { request: request.clone(), reply }).await);
+        result = reply_receiver.await.unwrap_or_else(|_| Err(stream_ended_error()));
         // A stream that was open may have broken since: that says nothing of the node as it is now.
-        if new || answer.is_ok() {
+        if is_new_stream || result.is_ok() {
             break;
         }
     }
-    let gone = || format!("replica {} is not there, or has stopped", link.route().to);
-    answer?.ok_or_else(|| Status::failed_precondition(gone()))
+    let not_found = || format!("replica {} is not there, or has stopped", peer_client.route().to);
+    result?.ok_or_else(|| Status::failed_precondition(not_found()))
 }
 
-fn ended() -> Status {
+fn stream_ended_error() -> Status {
     Status::unavailable("the stream of heartbeats has ended")
 }
 
-fn silent() -> Status {
+fn timeout_error() -> Status {
     Status::deadline_exceeded("the node does not answer heartbeats")
 }
 
 /// Carries heartbeats to one node until the stream breaks. Whoever waits then is told why.
-async fn carry(client: RaftClient, mut asked: mpsc::Receiver<Ask>, beats: Beats) {
-    let (requests, outbound) = futures::channel::mpsc::channel(UNSENT_MAX);
-    let waiting = BTreeMap::new();
-    let mut exchange = HeartbeatSender { requests, waiting, number: 0, unanswered: None, beats };
-    let why = exchange.run(client, outbound, &mut asked).await;
-    asked.close();
-    let late = from_fn(|| asked.try_recv().ok()).map(|ask| ask.reply);
-    for reply in exchange.waiting.into_values().chain(late) {
+async fn run_stream(
+    client: RaftClient,
+    mut receiver: mpsc::Receiver<PendingHeartbeat>,
+    schedule: HeartbeatSchedule,
+) {
+    let (requests, outbound) = futures::channel::mpsc::channel(UNSENT_MESSAGES_MAX);
+    let in_flight = BTreeMap::new();
+    let mut sender =
+        HeartbeatSender { requests, in_flight, last_sequence: 0, unanswered_since: None, schedule };
+    let reason = sender.run(client, outbound, &mut receiver).await;
+    receiver.close();
+    let unsent = from_fn(|| receiver.try_recv().ok()).map(|heartbeat| heartbeat.reply);
+    for reply in sender.in_flight.into_values().chain(unsent) {
         // Whoever has gone needs no answer.
-        let _ = reply.send(Err(why.clone()));
+        let _ = reply.send(Err(reason.clone()));
     }
 }
 
@@ -116,12 +127,12 @@ async fn carry(client: RaftClient, mut asked: mpsc::Receiver<Ask>, beats: Beats)
 struct HeartbeatSender {
     requests: futures::channel::mpsc::Sender<pb::Heartbeats>,
     /// Who waits, by the number of the heartbeat.
-    waiting: BTreeMap<u64, Reply>,
+    in_flight: BTreeMap<u64, ReplySender>,
     /// The last number.
-    number: u64,
+    last_sequence: u64,
     /// Since when nothing was answered of what was sent.
-    unanswered: Option<Instant>,
-    beats: Beats,
+    unanswered_since: Option<Instant>,
+    schedule: HeartbeatSchedule,
 }
 
 impl HeartbeatSender {
@@ -130,31 +141,31 @@ impl HeartbeatSender {
         &mut self,
         mut client: RaftClient,
         outbound: futures::channel::mpsc::Receiver<pb::Heartbeats>,
-        asked: &mut mpsc::Receiver<Ask>,
+        receiver: &mut mpsc::Receiver<PendingHeartbeat>,
     ) -> Status {
         let opening: BoxFuture<'static, _> =
             Box::pin(async move { client.stream_heartbeats(outbound).await });
-        let mut replies = match timeout(self.beats.patience, opening).await {
+        let mut replies = match timeout(self.schedule.timeout, opening).await {
             Ok(Ok(opened)) => opened.into_inner(),
             Ok(Err(status)) => return status,
-            Err(_) => return silent(),
+            Err(_) => return timeout_error(),
         };
         loop {
             tokio::select! {
                 biased;
                 message = replies.message() => match message {
-                    Ok(Some(message)) => self.settle(message),
-                    Ok(None) => return ended(),
+                    Ok(Some(message)) => self.handle_replies(message),
+                    Ok(None) => return stream_ended_error(),
                     Err(status) => return status,
                 },
-                first = asked.recv() => {
-                    let Some(first) = first else { return ended() };
-                    if has_begun(self.beats.since, self.beats.interval, Instant::now()) {
+                first = receiver.recv() => {
+                    let Some(first) = first else { return stream_ended_error() };
+                    if is_at_tick(self.schedule.origin, self.schedule.interval, Instant::now()) {
                         // The other groups are about to say theirs.
                         tokio::task::yield_now().await;
                     }
-                    if !self.send(once(first).chain(from_fn(|| asked.try_recv().ok()))) {
-                        return silent();
+                    if !self.send(once(first).chain(from_fn(|| receiver.try_recv().ok()))) {
+                        return timeout_error();
                     }
                 }
             }
@@ -162,23 +173,23 @@ impl HeartbeatSender {
     }
 
     /// Sends what is asked. False: nothing gets through. This call may hang where another one would pass.
-    fn send(&mut self, asks: impl Iterator<Item = Ask>) -> bool {
-        self.waiting.retain(|_, reply| !reply.is_closed());
+    fn send(&mut self, pending: impl Iterator<Item = PendingHeartbeat>) -> bool {
+        self.in_flight.retain(|_, reply| !reply.is_closed());
         let mut heartbeats = Vec::new();
-        for Ask { request, reply } in asks {
-            self.number += 1;
-            self.waiting.insert(self.number, reply);
-            heartbeats.push(pb::Heartbeat { number: self.number, request: Some(request) });
+        for PendingHeartbeat { request, reply } in pending {
+            self.last_sequence += 1;
+            self.in_flight.insert(self.last_sequence, reply);
+            heartbeats.push(pb::Heartbeat { id: self.last_sequence, request: Some(request) });
         }
-        let silence = self.unanswered.get_or_insert_with(Instant::now).elapsed();
-        silence < self.beats.patience && self.requests.try_send(pb::Heartbeats { heartbeats }).is_ok()
+        let silence = self.unanswered_since.get_or_insert_with(Instant::now).elapsed();
+        silence < self.schedule.timeout && self.requests.try_send(pb::Heartbeats { heartbeats }).is_ok()
     }
 
-    fn settle(&mut self, message: pb::HeartbeatReplies) {
-        self.unanswered = None;
-        for pb::HeartbeatReply { number, reply } in message.replies {
-            if let Some(waits) = self.waiting.remove(&number) {
-                let _ = waits.send(Ok(reply));
+    fn handle_replies(&mut self, message: pb::HeartbeatReplies) {
+        self.unanswered_since = None;
+        for pb::HeartbeatReply { id, reply } in message.replies {
+            if let Some(waiter) = self.in_flight.remove(&id) {
+                let _ = waiter.send(Ok(reply));
             }
         }
     }
@@ -191,39 +202,45 @@ mod tests {
 
     use super::*;
 
-    type Answers = Vec<oneshot::Receiver<Result<Option<pb::AppendReply>, Status>>>;
+    type ReplyReceivers = Vec<oneshot::Receiver<Result<Option<pb::AppendReply>, Status>>>;
 
-    fn send(exchange: &mut HeartbeatSender, count: usize) -> (bool, Answers) {
-        let ask = |_| {
-            let (reply, answer) = oneshot::channel();
-            (Ask { request: pb::AppendRequest::default(), reply }, answer)
+    fn send(sender: &mut HeartbeatSender, count: usize) -> (bool, ReplyReceivers) {
+        let heartbeat = |_| {
+            let (reply, result) = oneshot::channel();
+            (PendingHeartbeat { request: pb::AppendRequest::default(), reply }, result)
         };
-        let (asks, answers): (Vec<Ask>, Answers) = (0..count).map(ask).unzip();
-        (exchange.send(asks.into_iter()), answers)
+        let (pending, replies): (Vec<PendingHeartbeat>, ReplyReceivers) = (0..count).map(heartbeat).unzip();
+        (sender.send(pending.into_iter()), replies)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn answers_come_in_any_order_and_a_stream_without_any_is_given_up() {
-        let (requests, mut sent) = futures::channel::mpsc::channel(UNSENT_MAX);
-        let (interval, patience) = (Duration::from_millis(100), Duration::from_millis(200));
-        let beats = Beats { since: Instant::now(), interval, patience };
-        let mut exchange =
-            HeartbeatSender { requests, waiting: BTreeMap::new(), number: 0, unanswered: None, beats };
+    async fn replies_match_out_of_order_and_silent_stream_times_out() {
+        let (requests, mut sent) = futures::channel::mpsc::channel(UNSENT_MESSAGES_MAX);
+        let (interval, timeout) = (Duration::from_millis(100), Duration::from_millis(200));
+        let schedule = HeartbeatSchedule { origin: Instant::now(), interval, timeout };
+        let mut sender = HeartbeatSender {
+            requests,
+            in_flight: BTreeMap::new(),
+            last_sequence: 0,
+            unanswered_since: None,
+            schedule,
+        };
 
-        let (goes, mut answers) = send(&mut exchange, 2);
-        assert!(goes);
+        let (is_sent, mut replies) = send(&mut sender, 2);
+        assert!(is_sent);
         let message = sent.next().await.expect("one message for both");
-        assert_eq!(message.heartbeats.iter().map(|heartbeat| heartbeat.number).collect::<Vec<_>>(), [1, 2]);
-        advance(patience).await;
-        exchange
-            .settle(pb::HeartbeatReplies { replies: vec![pb::HeartbeatReply { number: 2, reply: None }] });
-        assert!(matches!(answers[1].try_recv(), Ok(Ok(None))));
-        assert!(answers[0].try_recv().is_err(), "the first one still waits");
+        assert_eq!(message.heartbeats.iter().map(|heartbeat| heartbeat.id).collect::<Vec<_>>(), [1, 2]);
+        advance(timeout).await;
+        sender.handle_replies(pb::HeartbeatReplies {
+            replies: vec![pb::HeartbeatReply { id: 2, reply: None }],
+        });
+        assert!(matches!(replies[1].try_recv(), Ok(Ok(None))));
+        assert!(replies[0].try_recv().is_err(), "the first one still waits");
 
-        assert!(send(&mut exchange, 1).0, "something was answered");
-        advance(patience / 2).await;
-        assert!(send(&mut exchange, 1).0);
-        advance(patience / 2).await;
-        assert!(!send(&mut exchange, 1).0, "nothing was answered for too long");
+        assert!(send(&mut sender, 1).0, "something was answered");
+        advance(timeout / 2).await;
+        assert!(send(&mut sender, 1).0);
+        advance(timeout / 2).await;
+        assert!(!send(&mut sender, 1).0, "nothing was answered for too long");
     }
 }

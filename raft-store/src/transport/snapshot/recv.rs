@@ -12,7 +12,7 @@ use crate::convert;
 use crate::files::{File, OpenMode};
 use crate::raft_types::SnapshotMeta;
 use crate::state::dir::DirGuard;
-use crate::state::snapshot::{META, SnapshotHandle, StoredSnapshot};
+use crate::state::snapshot::{META_FILE, SnapshotHandle, StoredSnapshot};
 
 const FILES_MAX: usize = 100_000;
 const NAME_BYTES_MAX: usize = 255;
@@ -23,18 +23,18 @@ pub(crate) async fn receive(
     guard: DirGuard,
     begin: &pb::SnapshotBegin,
     frames: &mut Streaming<pb::SnapshotFrame>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<SnapshotHandle, Status> {
     let meta = begin.meta.clone().ok_or_else(|| Status::invalid_argument("snapshot meta is missing"))?;
     let meta =
-        convert::snapshot_meta_from(meta).map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let mut files = blocking(|| Received::create(guard, begin))?;
+        convert::snapshot_meta_from_pb(meta).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let mut receiver = blocking(|| SnapshotReceiver::create(guard, begin))?;
     loop {
-        let frame = tokio::time::timeout(patience, frames.message()).await;
+        let frame = tokio::time::timeout(timeout, frames.message()).await;
         let frame = frame.map_err(|_| Status::deadline_exceeded("no snapshot chunk in time"))??;
         match frame.and_then(|frame| frame.frame) {
-            Some(Frame::Chunk(chunk)) => blocking(|| files.write(&chunk))?,
-            Some(Frame::End(end)) => return blocking(|| files.finish(&end, meta)),
+            Some(Frame::Chunk(chunk)) => blocking(|| receiver.write(&chunk))?,
+            Some(Frame::End(end)) => return blocking(|| receiver.finish(&end, meta)),
             Some(Frame::Begin(_)) => return Err(Status::invalid_argument("a snapshot begins twice")),
             None => return Err(Status::aborted("the snapshot ended before its last frame")),
         }
@@ -42,25 +42,26 @@ pub(crate) async fn receive(
 }
 
 /// The files received so far.
-pub(crate) struct Received {
+pub(crate) struct SnapshotReceiver {
     guard: DirGuard,
     expected: Vec<pb::SnapshotFile>,
     /// The file being written, and how many bytes of it are there.
     current: usize,
     offset: u64,
-    open: Option<Box<dyn File>>,
+    open_file: Option<Box<dyn File>>,
 }
 
-impl Received {
+impl SnapshotReceiver {
     pub(crate) fn create(guard: DirGuard, begin: &pb::SnapshotBegin) -> Result<Self, Status> {
-        if begin.files.len() > FILES_MAX || !begin.files.iter().all(|file| is_plain(&file.name)) {
+        if begin.files.len() > FILES_MAX || !begin.files.iter().all(|file| is_safe_file_name(&file.name)) {
             return Err(Status::invalid_argument("a snapshot's file names must be plain, and not too many"));
         }
         guard.files().create_dir(guard.path())?;
-        guard.doom();
-        let mut files = Self { guard, expected: begin.files.clone(), current: 0, offset: 0, open: None };
-        files.complete()?;
-        Ok(files)
+        guard.mark_for_removal();
+        let mut receiver =
+            Self { guard, expected: begin.files.clone(), current: 0, offset: 0, open_file: None };
+        receiver.sync_completed_files()?;
+        Ok(receiver)
     }
 
     pub(crate) fn write(&mut self, chunk: &pb::SnapshotChunk) -> Result<(), Status> {
@@ -73,14 +74,14 @@ impl Received {
         if crc32c::crc32c(&chunk.data) != chunk.checksum {
             return Err(Status::data_loss("a snapshot chunk fails its checksum"));
         }
-        let file = match self.open.take() {
+        let file = match self.open_file.take() {
             Some(file) => file,
             None => self.new_file(&self.expected[self.current].name)?,
         };
         file.write_all_at(&chunk.data, self.offset)?;
-        self.open = Some(file);
+        self.open_file = Some(file);
         self.offset += chunk.data.len() as u64;
-        self.complete()
+        self.sync_completed_files()
     }
 
     fn new_file(&self, name: &str) -> std::io::Result<Box<dyn File>> {
@@ -88,11 +89,11 @@ impl Received {
     }
 
     /// Goes on to the next file while the present one is whole. An empty one is made here.
-    fn complete(&mut self) -> Result<(), Status> {
+    fn sync_completed_files(&mut self) -> Result<(), Status> {
         while let Some(expected) = self.expected.get(self.current)
             && self.offset == expected.bytes
         {
-            let file = match self.open.take() {
+            let file = match self.open_file.take() {
                 Some(file) => file,
                 None => self.new_file(&expected.name)?,
             };
@@ -112,13 +113,13 @@ impl Received {
     }
 }
 
-fn is_plain(name: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+fn is_safe_file_name(name: &str) -> bool {
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     // The file that says what a snapshot holds is written here, never received.
     (1..=NAME_BYTES_MAX).contains(&name.len())
-        && name != META
+        && name != META_FILE
         && !name.starts_with('.')
-        && name.chars().all(plain)
+        && name.chars().all(is_safe)
 }
 
 #[cfg(test)]
@@ -137,31 +138,33 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_files_in_order_with_sound_checksums_are_kept() {
+    fn receiver_accepts_only_complete_ordered_checksummed_files() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("tmp-1");
         let disk: Arc<dyn crate::disk::Disk> = Arc::new(RocksDisk::new(&RocksOptions::default()));
-        let create =
-            |begin: &pb::SnapshotBegin| Received::create(DirGuard::new(path.clone(), disk.clone()), begin);
-        let mut files = create(&begin(&[("a", 4), ("empty", 0), ("b", 2)])).expect("create");
+        let create = |begin: &pb::SnapshotBegin| {
+            SnapshotReceiver::create(DirGuard::new(path.clone(), disk.clone()), begin)
+        };
+        let mut receiver = create(&begin(&[("a", 4), ("empty", 0), ("b", 2)])).expect("create");
         let bad = pb::SnapshotChunk { checksum: 1, ..chunk(0, 0, b"ab") };
-        assert_eq!(files.write(&bad).expect_err("checksum").code(), tonic::Code::DataLoss);
+        assert_eq!(receiver.write(&bad).expect_err("checksum").code(), tonic::Code::DataLoss);
         for bad in [chunk(0, 1, b"ab"), chunk(1, 0, b"ab"), chunk(0, 0, b"abcde"), chunk(0, 0, b"")] {
-            assert_eq!(files.write(&bad).expect_err("order").code(), tonic::Code::InvalidArgument);
+            assert_eq!(receiver.write(&bad).expect_err("order").code(), tonic::Code::InvalidArgument);
         }
-        files.write(&chunk(0, 0, b"ab")).expect("first");
-        files.write(&chunk(0, 2, b"cd")).expect("second");
-        files.write(&chunk(2, 0, b"xy")).expect("third");
-        let kept = files.finish(&pb::SnapshotEnd { bytes: 6 }, SnapshotMeta::default()).expect("whole");
-        assert_eq!(kept.files().expect("list").len(), 3);
+        receiver.write(&chunk(0, 0, b"ab")).expect("first");
+        receiver.write(&chunk(0, 2, b"cd")).expect("second");
+        receiver.write(&chunk(2, 0, b"xy")).expect("third");
+        let snapshot =
+            receiver.finish(&pb::SnapshotEnd { bytes: 6 }, SnapshotMeta::default()).expect("whole");
+        assert_eq!(snapshot.files().expect("list").len(), 3);
         assert_eq!(std::fs::read(path.join("a")).expect("read"), b"abcd");
-        drop(kept);
+        drop(snapshot);
         assert!(!path.exists(), "what is not installed goes");
-        let cut = create(&begin(&[("a", 4)])).expect("create");
-        assert!(cut.finish(&pb::SnapshotEnd { bytes: 4 }, SnapshotMeta::default()).is_err());
-        let endless = create(&begin(&[("a", u64::MAX), ("b", u64::MAX)])).expect("create");
+        let truncated = create(&begin(&[("a", 4)])).expect("create");
+        assert!(truncated.finish(&pb::SnapshotEnd { bytes: 4 }, SnapshotMeta::default()).is_err());
+        let overflowing = create(&begin(&[("a", u64::MAX), ("b", u64::MAX)])).expect("create");
         assert!(
-            endless.finish(&pb::SnapshotEnd { bytes: 0 }, SnapshotMeta::default()).is_err(),
+            overflowing.finish(&pb::SnapshotEnd { bytes: 0 }, SnapshotMeta::default()).is_err(),
             "no sum overflows"
         );
         for name in ["", "../a", "a/b", ".hidden", "a b", "META"] {

@@ -24,167 +24,172 @@ use crate::convert;
 use crate::files::{File, OpenMode};
 use crate::raft_types::{C, Vote};
 use crate::state::snapshot::SnapshotHandle;
-use crate::transport::peer_client::{PeerClient, malformed, rpc_error};
+use crate::transport::peer_client::{PeerClient, network_error, rpc_error};
 use flotilla_env::RateLimiter;
 
 const CHUNK_BYTES: u64 = 512 * 1024;
 /// Before it installs a snapshot a peer reads all of it, at least so fast.
 const VERIFY_BYTES_PER_SECOND: u64 = 5_000_000;
 /// A chunk and a pause of a simulation's bad days.
-const TINY_CHUNK_BYTES: u64 = 100;
-const SLOW_CHUNK: Duration = Duration::from_millis(700);
+const FAILPOINT_CHUNK_BYTES: u64 = 100;
+const FAILPOINT_CHUNK_DELAY: Duration = Duration::from_millis(700);
 
 /// Sends the snapshot and waits until the peer has installed it.
 pub(crate) async fn send(
-    link: &PeerClient,
+    peer_client: &PeerClient,
     vote: Vote,
     snapshot: SnapshotHandle,
 ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
-    let storage = |error: io::Error| StorageError::read_snapshot(None, C::err_from_error(&error));
-    let files = snapshot.files().map_err(storage)?;
+    let storage_error = |error: io::Error| StorageError::read_snapshot(None, C::err_from_error(&error));
+    let files = snapshot.files().map_err(storage_error)?;
     let begin = pb::SnapshotBegin {
-        route: Some(link.route().into()),
-        vote: Some(convert::vote(&vote)),
-        meta: Some(convert::snapshot_meta(&snapshot.meta)),
+        route: Some(peer_client.route().into()),
+        vote: Some(convert::vote_to_pb(&vote)),
+        meta: Some(convert::snapshot_meta_to_pb(&snapshot.meta)),
         files: files
             .iter()
             .map(|(name, bytes)| pb::SnapshotFile { name: name.clone(), bytes: *bytes })
             .collect(),
     };
-    let progress = Arc::new(Progress::default());
-    let (faults, snapshot_progress) = (link.links.faults.clone(), &link.links.snapshot_progress);
+    let progress = Arc::new(TransferProgress::default());
+    let (faults, snapshot_progress) =
+        (peer_client.peers.faults.clone(), &peer_client.peers.snapshot_progress);
     let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
-    let reader = Reader { snapshot, files, file: 0, offset: 0, open: None, faults };
-    let laggard = snapshot_progress.sending(link.to, index);
-    let install = Duration::from_millis(link.timings().snapshot_install_ms_max)
+    let reader = ChunkReader { snapshot, files, file: 0, offset: 0, open_file: None, faults };
+    let transfer = snapshot_progress.start_transfer(peer_client.target, index);
+    let install_timeout = Duration::from_millis(peer_client.timings().snapshot_install_ms_max)
         + Duration::from_secs(reader.bytes() / VERIFY_BYTES_PER_SECOND);
-    let frames = frames(reader, begin, progress.clone(), link.links.throttle.clone());
-    let mut client = link.client(ConnectionClass::Bulk)?;
-    let stalled = stalled(link, &progress, install);
+    let frames = frames(reader, begin, progress.clone(), peer_client.peers.snapshot_limiter.clone());
+    let mut client = peer_client.client(ConnectionClass::Bulk)?;
+    let stalled = wait_for_stall(peer_client, &progress, install_timeout);
     let sending: BoxFuture<'static, _> = Box::pin(async move { client.install_snapshot(frames).await });
     let sent = tokio::select! {
         sent = sending => sent,
         timeout = stalled => return Err(timeout),
     };
-    if let Some(error) = progress.failed.lock().take() {
-        return Err(storage(error).into());
+    if let Some(error) = progress.read_error.lock().take() {
+        return Err(storage_error(error).into());
     }
     if sent.as_ref().is_err_and(|status| status.code() == tonic::Code::DataLoss) {
         snapshot_progress.refused.notify_one();
     }
     let reply = sent.map_err(|status| rpc_error(&status))?.into_inner();
-    let vote = reply.vote.ok_or_else(|| malformed("a snapshot reply without a vote"))?;
-    laggard.installed();
-    Ok(SnapshotResponse::new(convert::vote_from(&vote)))
+    let vote = reply.vote.ok_or_else(|| network_error("a snapshot reply without a vote"))?;
+    transfer.mark_installed();
+    Ok(SnapshotResponse::new(convert::vote_from_pb(&vote)))
 }
 
 /// How far a transfer has got.
 #[derive(Default)]
-struct Progress {
+struct TransferProgress {
     /// When the last frame was taken; after the last one of all, none.
-    moved: Mutex<Option<Option<Instant>>>,
-    failed: Mutex<Option<io::Error>>,
+    last_frame_at: Mutex<Option<Option<Instant>>>,
+    read_error: Mutex<Option<io::Error>>,
 }
 
-impl Progress {
-    fn moved(&self, done: bool) {
-        *self.moved.lock() = Some((!done).then(Instant::now));
+impl TransferProgress {
+    fn record_frame(&self, done: bool) {
+        *self.last_frame_at.lock() = Some((!done).then(Instant::now));
     }
 }
 
-/// Returns when the peer has taken nothing for too long, takes longer than `install` for that, or is not waited for any more.
-async fn stalled(link: &PeerClient, progress: &Progress, install: Duration) -> StreamingError<C> {
-    let chunk = Duration::from_millis(link.timings().snapshot_chunk_ms_max);
+/// Returns when the peer has taken nothing for too long, takes longer than `install_timeout` for that, or is not waited for any more.
+async fn wait_for_stall(
+    peer_client: &PeerClient,
+    progress: &TransferProgress,
+    install_timeout: Duration,
+) -> StreamingError<C> {
+    let chunk_timeout = Duration::from_millis(peer_client.timings().snapshot_chunk_ms_max);
     let started = Instant::now();
     let mut installing = None;
     loop {
-        let (since, patience) = match *progress.moved.lock() {
-            None => (started, chunk),
-            Some(Some(moved)) => (moved, chunk),
-            Some(None) => (*installing.get_or_insert_with(Instant::now), install),
+        let (since, timeout) = match *progress.last_frame_at.lock() {
+            None => (started, chunk_timeout),
+            Some(Some(sent_at)) => (sent_at, chunk_timeout),
+            Some(None) => (*installing.get_or_insert_with(Instant::now), install_timeout),
         };
-        if link.links.snapshot_progress.take_cut_off(link.to) {
-            return malformed("the log after this snapshot was purged: a newer one is sent").into();
+        if peer_client.peers.snapshot_progress.take_abandoned(peer_client.target) {
+            return network_error("the log after this snapshot was purged: a newer one is sent").into();
         }
-        let deadline = since + patience;
+        let deadline = since + timeout;
         if deadline <= Instant::now() {
-            return link.timeout(RPCTypes::InstallSnapshot, patience).into();
+            return peer_client.timeout_error(RPCTypes::InstallSnapshot, timeout).into();
         }
-        tokio::time::sleep_until(deadline.min(Instant::now() + chunk / 4)).await;
+        tokio::time::sleep_until(deadline.min(Instant::now() + chunk_timeout / 4)).await;
     }
 }
 
 /// Where the reading of the files stands.
-struct Reader {
+struct ChunkReader {
     snapshot: SnapshotHandle,
     files: Vec<(String, u64)>,
     file: usize,
     offset: u64,
-    open: Option<Box<dyn File>>,
+    open_file: Option<Box<dyn File>>,
     faults: Failpoints,
 }
 
-enum State {
-    Begin(Reader, Box<pb::SnapshotBegin>),
-    Chunks(Reader),
+enum SendState {
+    Begin(ChunkReader, Box<pb::SnapshotBegin>),
+    Chunks(ChunkReader),
     Done,
 }
 
 fn frames(
-    reader: Reader,
+    reader: ChunkReader,
     begin: pb::SnapshotBegin,
-    progress: Arc<Progress>,
-    throttle: RateLimiter,
+    progress: Arc<TransferProgress>,
+    limiter: RateLimiter,
 ) -> impl Stream<Item = pb::SnapshotFrame> + Send + 'static {
-    let step = move |state: State| {
-        let (progress, throttle) = (progress.clone(), throttle.clone());
+    let step = move |state: SendState| {
+        let (progress, limiter) = (progress.clone(), limiter.clone());
         async move {
-            if let State::Chunks(reader) = &state
+            if let SendState::Chunks(reader) = &state
                 && reader.faults.fires(failpoint::SLOW_SNAPSHOT_CHUNK)
             {
-                tokio::time::sleep(SLOW_CHUNK).await;
+                tokio::time::sleep(FAILPOINT_CHUNK_DELAY).await;
             }
             let (frame, state) = match state {
-                State::Begin(reader, begin) => (Frame::Begin(*begin), State::Chunks(reader)),
-                State::Chunks(mut reader) => match blocking(|| reader.chunk()) {
-                    Ok(Some(chunk)) => (Frame::Chunk(chunk), State::Chunks(reader)),
-                    Ok(None) => (Frame::End(pb::SnapshotEnd { bytes: reader.bytes() }), State::Done),
+                SendState::Begin(reader, begin) => (Frame::Begin(*begin), SendState::Chunks(reader)),
+                SendState::Chunks(mut reader) => match blocking(|| reader.next_chunk()) {
+                    Ok(Some(chunk)) => (Frame::Chunk(chunk), SendState::Chunks(reader)),
+                    Ok(None) => (Frame::End(pb::SnapshotEnd { bytes: reader.bytes() }), SendState::Done),
                     Err(error) => {
                         // A stream that ends without its last frame is refused by the peer.
-                        *progress.failed.lock() = Some(error);
+                        *progress.read_error.lock() = Some(error);
                         return None;
                     }
                 },
-                State::Done => return None,
+                SendState::Done => return None,
             };
             if let Frame::Chunk(chunk) = &frame {
-                throttle.acquire(chunk.data.len() as u64).await;
+                limiter.acquire(chunk.data.len() as u64).await;
             }
-            progress.moved(matches!(state, State::Done));
+            progress.record_frame(matches!(state, SendState::Done));
             Some((pb::SnapshotFrame { frame: Some(frame) }, state))
         }
     };
-    stream::unfold(State::Begin(reader, Box::new(begin)), step)
+    stream::unfold(SendState::Begin(reader, Box::new(begin)), step)
 }
 
-impl Reader {
+impl ChunkReader {
     fn bytes(&self) -> u64 {
         self.files.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    fn chunk(&mut self) -> io::Result<Option<pb::SnapshotChunk>> {
+    fn next_chunk(&mut self) -> io::Result<Option<pb::SnapshotChunk>> {
         while self.files.get(self.file).is_some_and(|(_, bytes)| self.offset >= *bytes) {
-            (self.file, self.offset, self.open) = (self.file + 1, 0, None);
+            (self.file, self.offset, self.open_file) = (self.file + 1, 0, None);
         }
         let Some((name, bytes)) = self.files.get(self.file) else { return Ok(None) };
-        let file = match &mut self.open {
+        let file = match &mut self.open_file {
             Some(file) => file,
             closed => {
                 let path = self.snapshot.path().join(name);
-                closed.insert(self.snapshot.disk_files().open(&path, OpenMode::Read)?)
+                closed.insert(self.snapshot.file_system().open(&path, OpenMode::Read)?)
             }
         };
-        let size_max = self.faults.choose(failpoint::TINY_SNAPSHOT_CHUNK, CHUNK_BYTES, TINY_CHUNK_BYTES);
+        let size_max = self.faults.choose(failpoint::TINY_SNAPSHOT_CHUNK, CHUNK_BYTES, FAILPOINT_CHUNK_BYTES);
         let size = (bytes - self.offset).min(size_max);
         let mut data = vec![0; usize::try_from(size).map_err(io::Error::other)?];
         file.read_exact_at(&mut data, self.offset)?;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_raft_store::{DataEngine, Disk, LogEngine, RocksDisk, RocksOptions, Visit};
+use flotilla_raft_store::{DataEngine, Disk, LogEngine, RocksDisk, RocksOptions, ScanVisitor};
 use flotilla_types::{EngineError, WriteBatch};
 
 type Hook = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
@@ -47,7 +47,7 @@ impl LogEngine for HookedLog {
         self.log.get(key)
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> io::Result<()> {
+    fn scan(&self, start: &[u8], end: &[u8], visit: ScanVisitor<'_>) -> io::Result<()> {
         self.log.scan(start, end, visit)
     }
 
@@ -56,7 +56,7 @@ impl LogEngine for HookedLog {
         self.log.write(batch)
     }
 
-    fn bytes(&self) -> u64 {
-        self.log.bytes()
+    fn size_bytes(&self) -> u64 {
+        self.log.size_bytes()
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_env::Environment;
 use flotilla_env::failpoints::Failpoints;
-use flotilla_raft_store::test_machine::{Answer, Command, Kv, Query, Response};
+use flotilla_raft_store::test_machine::{Command, Query, QueryResponse, Response, TestKv};
 use flotilla_raft_store::{
     Disk, Group, GroupLimits, GroupOptions, Peer, ProposeError, RaftServer, RaftTimings, ReplicaId, Store,
     StoreOptions,
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 pub const CLUSTER: ClusterId = ClusterId(42);
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The replica of member `n` of group 1.
 pub fn replica(n: u64) -> ReplicaId {
@@ -30,7 +30,7 @@ pub fn replica(n: u64) -> ReplicaId {
 /// One node: a store, a server, one replica.
 pub struct Node {
     pub n: u64,
-    pub group: Group<Kv>,
+    pub group: Group<TestKv>,
     pub store: Arc<Store>,
     pub address: String,
     server: RaftServer,
@@ -48,10 +48,10 @@ impl Node {
     /// The same with whatever storage.
     pub async fn start_on(store: StoreOptions, address: Option<String>, limits: &GroupLimits) -> Self {
         let (n, env) =
-            (store.node.get(), Environment { faults: Failpoints::counting(), ..Environment::real() });
+            (store.node.get(), Environment { faults: Failpoints::probes_only(), ..Environment::real() });
         let store = Store::open(store, &env).expect("store");
         let address =
-            address.unwrap_or_else(|| format!("127.0.0.1:{}", flotilla_test_support::ports::free()));
+            address.unwrap_or_else(|| format!("127.0.0.1:{}", flotilla_test_support::ports::allocate()));
         let listener = env.network.listen(address.parse().expect("address")).await.expect("listen");
         let address = listener.address().to_string();
         let server = RaftServer::new(CLUSTER);
@@ -90,13 +90,13 @@ impl Node {
     async fn close(self) {
         self.server.unregister(self.group.id());
         self.stop.cancel();
-        let _ = tokio::time::timeout(PATIENCE, self.serving).await.expect("the server stops");
+        let _ = tokio::time::timeout(TEST_TIMEOUT, self.serving).await.expect("the server stops");
         self.env.spawner.stop().await;
         self.store.close();
-        let waiting = Arc::downgrade(&self.store);
+        let weak_store = Arc::downgrade(&self.store);
         drop((self.group, self.store, self.server));
-        tokio::time::timeout(PATIENCE, async {
-            while waiting.strong_count() > 0 {
+        tokio::time::timeout(TEST_TIMEOUT, async {
+            while weak_store.strong_count() > 0 {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         })
@@ -155,7 +155,7 @@ impl Cluster {
 
     /// The node that leads, once there is one.
     pub async fn leader(&self) -> &Node {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
         loop {
             if let Some(node) = self.nodes.values().find(|node| node.group.is_leader()) {
                 return node;
@@ -167,7 +167,7 @@ impl Cluster {
 
     /// Proposes until somebody applies it. Retries only what is known not to have been submitted.
     pub async fn propose(&self, command: Command) -> Response {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
         loop {
             match self.leader().await.group.propose(command.clone()).await {
                 Ok(response) => return response,
@@ -181,11 +181,11 @@ impl Cluster {
     }
 
     /// Reads at whoever leads.
-    pub async fn read(&self, query: Query) -> Answer {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+    pub async fn read(&self, query: Query) -> QueryResponse {
+        let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
         loop {
             match self.leader().await.group.read(query.clone()).await {
-                Ok(answer) => return answer,
+                Ok(response) => return response,
                 Err(error) => assert!(tokio::time::Instant::now() < deadline, "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -193,9 +193,9 @@ impl Cluster {
     }
 
     /// Waits until node `n` has applied as many commands as the machine of `other` has now.
-    pub async fn caught_up(&self, n: u64, other: u64) {
-        let goal = self.nodes[&other].group.machine().applied();
-        eventually("the node catches up", || self.nodes[&n].group.machine().applied() >= goal).await;
+    pub async fn wait_caught_up(&self, n: u64, other: u64) {
+        let target = self.nodes[&other].group.machine().applied();
+        eventually("the node catches up", || self.nodes[&n].group.machine().applied() >= target).await;
     }
 
     pub async fn stop(self) {
@@ -206,9 +206,9 @@ impl Cluster {
 }
 
 /// Waits until something holds.
-pub async fn eventually(what: &str, holds: impl Fn() -> bool) {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
-    while !holds() {
+pub async fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
+    while !condition() {
         assert!(tokio::time::Instant::now() < deadline, "not in time: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -221,10 +221,10 @@ pub fn crash_image(from: &Path) -> TempDir {
         let image = tempfile::tempdir().expect("temporary directory");
         let before = listing(from);
         // The mark must not lead the log, nor the log's start the data.
-        let mut parts =
+        let mut copied =
             ["mark", "log"].iter().try_for_each(|name| copy(&from.join(name), &image.path().join(name)));
-        parts = parts.and_then(|()| copy(from, image.path()));
-        match parts {
+        copied = copied.and_then(|()| copy(from, image.path()));
+        match copied {
             // A copy takes time; a crash does not: nothing may have changed meanwhile.
             Ok(()) if listing(from) == before => return image,
             Ok(()) => {}
@@ -263,10 +263,10 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
 }
 
 /// A group of one, with a few commands applied.
-pub async fn single(dir: &Path, limits: &GroupLimits) -> Node {
+pub async fn start_single_node(dir: &Path, limits: &GroupLimits) -> Node {
     let node = Node::start(1, dir, None, limits).await;
     node.group.initialize([(MemberId(1), node.peer())].into()).await.expect("initialize");
-    node.group.wait_for_leader(PATIENCE).await.expect("a leader");
+    node.group.wait_for_leader(TEST_TIMEOUT).await.expect("a leader");
     eventually("it leads", || node.group.is_leader()).await;
     node
 }

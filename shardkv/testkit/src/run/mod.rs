@@ -3,87 +3,87 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotilla_shardkv::api::command::{AtConfig, Kind, Seal, Tick};
+use flotilla_shardkv::api::command::{Kind, MoveId, Seal, Tick};
 use flotilla_shardkv::api::op::Kind as OpKind;
-use flotilla_shardkv::api::{Answer, Code, Query, ShardPhase, TransferAnswer, WriteId};
+use flotilla_shardkv::api::{Code, Query, QueryResult, ShardPhase, TransferReply, WriteId};
 use flotilla_shardkv::{Action, Options};
 use flotilla_types::{ConfigNum, GroupId, ShardConfig, ShardId, StateMachine, shard_of_key};
 
+use crate::cluster;
+use crate::cluster::model::{ModelReply, ShardModel, is_read};
+use crate::cluster::{ChunkInFlight, Group, TestCluster};
 use crate::steps::{GROUPS, KEYS, SHARDS, Step, key_of, shard_of};
-use crate::world;
-use crate::world::model::{Model, Said, is_read};
-use crate::world::{Group, Message, World};
 
-mod freezing;
+mod freeze;
 
 /// The world, the model, and what has been said and sent so far.
-pub struct Run {
-    world: World,
-    models: Vec<Model>,
+pub struct ScheduleRunner {
+    cluster: TestCluster,
+    models: Vec<ShardModel>,
     /// Each client's writes so far, by sequence number from 1.
     writes: Vec<Vec<(WriteId, OpKind)>>,
-    deletes: Vec<(GroupId, AtConfig)>,
-    acknowledgements: Vec<(GroupId, AtConfig)>,
+    deletes: Vec<(GroupId, MoveId)>,
+    acknowledgements: Vec<(GroupId, MoveId)>,
     seals: Vec<(GroupId, Seal)>,
     /// Who was told that its old owner took a shard back.
-    abandons: Vec<(GroupId, AtConfig)>,
+    abandons: Vec<(GroupId, MoveId)>,
     /// How many moves have ended.
-    pub arrivals: usize,
+    pub completed_moves: usize,
     /// How many were taken back.
-    pub taken_back: usize,
+    pub rolled_back_moves: usize,
     /// The latest freeze, of any group.
-    freezes: u64,
+    last_freeze_id: u64,
     /// How often a group became frozen.
-    pub freezes_held: usize,
+    pub freezes_started: usize,
     /// Which group has answered for a shard at a configuration.
-    answered: BTreeMap<(ShardId, u64), u64>,
+    serving_groups: BTreeMap<(ShardId, u64), u64>,
 }
 
 /// How far each group's clock is behind: only the shard's own time, which moves along, may be seen by clients.
-const BEHIND_MS: [u64; GROUPS as usize] = [0, 30, 10];
+const CLOCK_LAG_MS: [u64; GROUPS as usize] = [0, 30, 10];
 
-impl Run {
-    pub fn new(chunk_bytes: usize, seal_when_bytes: u64) -> Self {
-        let mut world = World::new(SHARDS);
-        world.chunk_bytes = chunk_bytes;
+impl ScheduleRunner {
+    pub fn new(chunk_bytes: usize, seal_threshold_bytes: u64) -> Self {
+        let mut cluster = TestCluster::new(SHARDS);
+        cluster.chunk_bytes = chunk_bytes;
         for gid in 1..=GROUPS {
             let mut options = Options::new(GroupId(gid), ConfigNum(1), SHARDS);
-            options.limits.seal_when_bytes = seal_when_bytes;
+            options.limits.seal_threshold_bytes = seal_threshold_bytes;
             options.limits.delta_rounds_max = 2;
             options.limits.expire_keys_max = 2;
-            world.groups.push(Group::new(options));
+            cluster.groups.push(Group::new(options));
         }
-        world.configs.push(ShardConfig { num: 1, shards: vec![1, 2] });
+        cluster.configs.push(ShardConfig { num: 1, shards: vec![1, 2] });
         Self {
-            world,
-            models: vec![Model::default(); SHARDS as usize],
+            cluster,
+            models: vec![ShardModel::default(); SHARDS as usize],
             writes: vec![Vec::new(); 3],
             deletes: Vec::new(),
             acknowledgements: Vec::new(),
             seals: Vec::new(),
             abandons: Vec::new(),
-            arrivals: 0,
-            taken_back: 0,
-            freezes: 0,
-            freezes_held: 0,
-            answered: BTreeMap::new(),
+            completed_moves: 0,
+            rolled_back_moves: 0,
+            last_freeze_id: 0,
+            freezes_started: 0,
+            serving_groups: BTreeMap::new(),
         }
     }
 
     /// How many pieces came beside their commands.
-    pub fn bulks(&self) -> usize {
-        self.world.groups.iter().map(|group| group.leader.bulks).sum()
+    pub fn sideloaded_count(&self) -> usize {
+        self.cluster.groups.iter().map(|group| group.leader.sideloaded_count).sum()
     }
 
     fn group(&mut self, gid: u64) -> &mut Group {
-        self.world.group(GroupId(gid)).expect("the group exists")
+        self.cluster.group(GroupId(gid)).expect("the group exists")
     }
 
     fn clock(&self, gid: u64) -> u64 {
-        self.world.now_ms - BEHIND_MS[gid as usize - 1]
+        self.cluster.now_ms - CLOCK_LAG_MS[gid as usize - 1]
     }
 
-    fn serves(&mut self, gid: u64, shard: ShardId) -> bool {
+    fn is_serving(&mut self, gid: u64, shard: ShardId) -> bool {
         let phase = self.group(gid).leader.kv.phase(shard);
         matches!(phase, ShardPhase::Serving | ShardPhase::Gcing | ShardPhase::BePulling)
     }
@@ -93,72 +93,73 @@ impl Run {
             Step::Write { client, gid, op } => {
                 let writes = &mut self.writes[client as usize];
                 let seq = writes.len() as u64 + 1;
-                let id = WriteId { client, lane: 0, seq, issued_at_ms: self.world.now_ms };
+                let id = WriteId { client, lane: 0, seq, issued_at_ms: self.cluster.now_ms };
                 writes.push((id, op));
                 self.send(client, gid, 0);
             }
-            Step::Retry { client, gid, back } => self.send(client, gid, back),
+            Step::Retry { client, gid, age } => self.send(client, gid, age),
             Step::Read { gid, key } => self.read(gid, KEYS[key]),
-            Step::Pass { ms } => self.world.now_ms += ms,
+            Step::AdvanceTime { ms } => self.cluster.now_ms += ms,
             Step::Config { owners } => {
-                let num = self.world.configs.len() as u64;
-                self.world.configs.push(ShardConfig { num, shards: owners });
+                let num = self.cluster.configs.len() as u64;
+                self.cluster.configs.push(ShardConfig { num, shards: owners });
             }
-            Step::Adopt { gid: 0 } => (1..=GROUPS).for_each(|gid| self.step(Step::Adopt { gid })),
-            Step::Adopt { gid } => {
+            Step::Reconfigure { gid: 0 } => (1..=GROUPS).for_each(|gid| self.step(Step::Reconfigure { gid })),
+            Step::Reconfigure { gid } => {
                 let num = self.group(gid).leader.kv.config().next().get() as usize;
-                if let Some(config) = self.world.configs.get(num).cloned() {
-                    self.group(gid).commit(Kind::Adopt(config));
+                if let Some(config) = self.cluster.configs.get(num).cloned() {
+                    self.group(gid).commit(Kind::Reconfigure(config));
                 }
             }
             Step::Restart { gid } => self.group(gid).leader.restart(),
             Step::Lag { gid } => {
                 let group = self.group(gid);
-                group.lagging = Some(group.leader.copy());
+                group.lagging = Some(group.leader.clone_from_rows());
             }
-            Step::Sweep { gid } => {
-                self.group(gid).leader.sweep();
+            Step::CollectGarbage { gid } => {
+                self.group(gid).leader.collect_garbage();
             }
             Step::Expire { gid, shard } => {
                 let now_ms = self.clock(gid);
-                if self.serves(gid, ShardId(shard)) && !self.is_frozen(gid) {
-                    self.models[shard as usize].pass(now_ms);
+                if self.is_serving(gid, ShardId(shard)) && !self.is_frozen(gid) {
+                    self.models[shard as usize].advance_time(now_ms);
                 }
                 self.group(gid).commit(Kind::Expire(Tick { shard, now_ms }));
             }
-            Step::Freeze { gid, back } => self.freeze(gid, back),
-            Step::Thaw { gid, back } => self.thaw(gid, back),
-            other => self.travel(other),
+            Step::Freeze { gid, age } => self.freeze(gid, age),
+            Step::Thaw { gid, age } => self.thaw(gid, age),
+            other => self.step_move(other),
         }
         self.check_owners();
     }
 
     // What travels between groups.
-    fn travel(&mut self, step: Step) {
+    fn step_move(&mut self, step: Step) {
         match step {
             Step::Pull { gid, shard, lagging } => self.pull(gid, ShardId(shard), lagging),
-            Step::Deliver { message } if !self.world.messages.is_empty() => {
-                let index = message % self.world.messages.len();
-                let (to, chunk) = (self.world.messages[index].to, self.world.messages[index].chunk.clone());
+            Step::Deliver { message } if !self.cluster.messages.is_empty() => {
+                let index = message % self.cluster.messages.len();
+                let (to, chunk) =
+                    (self.cluster.messages[index].to, self.cluster.messages[index].chunk.clone());
                 self.group(to.get()).commit(Kind::InsertShards(chunk));
             }
             Step::Progress { index } => self.progress(index),
             Step::Seal { gid, shard } => {
                 if let Some(Action::Pull { shard, config, from, cursor, seal: true }) =
-                    self.world.pull_of(GroupId(gid), ShardId(shard))
+                    self.cluster.pull_action(GroupId(gid), ShardId(shard))
                 {
-                    let now_ms = self.world.now_ms;
+                    let now_ms = self.cluster.now_ms;
                     let seal =
                         Seal { shard: shard.get(), config: config.get(), cursor: Some(cursor), now_ms };
                     self.seal(from, seal.clone());
                     self.seals.push((from, seal));
                 }
             }
-            Step::Delete { gid, answered } => {
+            Step::Delete { gid, acknowledged } => {
                 let actions = self.group(gid).leader.kv.actions();
                 for action in actions {
                     let Action::DeleteAtSource { shard, config, from } = action else { continue };
-                    let at = AtConfig { shard: shard.get(), config: config.get() };
+                    let at = MoveId { shard: shard.get(), config: config.get() };
                     let reply = self.group(from.get()).commit(Kind::DeleteShards(at));
                     if reply.code() == Code::ReadOnly {
                         // Whoever is frozen has deleted, and the answer was lost: asked again after the thaw.
@@ -167,8 +168,8 @@ impl Run {
                     assert_eq!(reply.code(), Code::Ok, "who has everything may have it deleted");
                     self.deletes.push((from, at));
                     self.acknowledgements.push((GroupId(gid), at));
-                    if answered {
-                        self.group(gid).commit(Kind::Acknowledge(at));
+                    if acknowledged {
+                        self.group(gid).commit(Kind::AckSourceGc(at));
                     }
                 }
             }
@@ -182,7 +183,7 @@ impl Run {
             }
             Step::LateAcknowledge { index } if !self.acknowledgements.is_empty() => {
                 let (to, at) = self.acknowledgements[index % self.acknowledgements.len()];
-                self.group(to.get()).commit(Kind::Acknowledge(at));
+                self.group(to.get()).commit(Kind::AckSourceGc(at));
             }
             Step::LateAbandon { index } if !self.abandons.is_empty() => {
                 let (to, at) = self.abandons[index % self.abandons.len()];
@@ -191,7 +192,7 @@ impl Run {
                 self.group(to.get()).commit(Kind::AbandonMove(at));
                 let dropped = before == ShardPhase::Pulling
                     && self.group(to.get()).leader.kv.phase(shard) == ShardPhase::Absent;
-                self.taken_back += usize::from(dropped);
+                self.rolled_back_moves += usize::from(dropped);
             }
             _ => {}
         }
@@ -200,19 +201,19 @@ impl Run {
     // A seal that takes effect moves the shard's time on.
     fn seal(&mut self, to: GroupId, seal: Seal) {
         let (shard, now_ms) = (ShardId(seal.shard), seal.now_ms);
-        let before = self.serves(to.get(), shard);
+        let before = self.is_serving(to.get(), shard);
         self.group(to.get()).commit(Kind::Seal(seal));
-        if before && !self.serves(to.get(), shard) {
-            self.models[shard.get() as usize].pass(now_ms);
+        if before && !self.is_serving(to.get(), shard) {
+            self.models[shard.get() as usize].advance_time(now_ms);
         }
     }
 
-    fn send(&mut self, client: u64, gid: u64, back: u64) {
+    fn send(&mut self, client: u64, gid: u64, age: u64) {
         let writes = &self.writes[client as usize];
-        let Some(index) = writes.len().checked_sub(1 + back as usize) else { return };
+        let Some(index) = writes.len().checked_sub(1 + age as usize) else { return };
         let (id, op) = writes[index].clone();
         let shard = shard_of(&op);
-        let serving = (1..=GROUPS).find(|gid| self.serves(*gid, shard));
+        let serving = (1..=GROUPS).find(|gid| self.is_serving(*gid, shard));
         let gid = if gid == 0 { serving.unwrap_or(1) } else { gid };
         let serves = serving == Some(gid);
         let frozen = self.is_frozen(gid);
@@ -220,19 +221,19 @@ impl Run {
             return self.write_frozen(gid, id, &op);
         }
         let now_ms = self.clock(gid);
-        let reply = self.world.write_at(GroupId(gid), &key_of(&op), id, op.clone(), now_ms);
+        let reply = self.cluster.write_at(GroupId(gid), &key_of(&op), id, op.clone(), now_ms);
         if serves {
             let model = &mut self.models[shard.get() as usize];
             if !frozen {
-                model.pass(now_ms);
+                model.advance_time(now_ms);
             }
             assert_eq!(
-                Said::from(&reply),
+                ModelReply::from(&reply),
                 model.write(id, &op),
                 "client {client} write {} at g{gid}",
                 id.seq
             );
-            let first = *self.answered.entry((shard, reply.config)).or_insert(gid);
+            let first = *self.serving_groups.entry((shard, reply.config)).or_insert(gid);
             assert_eq!(first, gid, "two groups serve shard {shard} at configuration {}", reply.config);
             assert_eq!(reply.time_ms, model.time_ms(), "the shard's time moves along");
         } else {
@@ -242,16 +243,16 @@ impl Run {
 
     pub fn read(&mut self, gid: u64, key: &[u8]) {
         let shard = shard_of_key(key, SHARDS);
-        let (serves, now_ms) = (self.serves(gid, shard), self.clock(gid));
-        let reply = self.group(gid).get(&world::copy(key), now_ms);
+        let (serves, now_ms) = (self.is_serving(gid, shard), self.clock(gid));
+        let reply = self.group(gid).get(&cluster::to_bytes(key), now_ms);
         if serves {
             // The group ticks only if some answer depends on it; the model may always.
-            self.models[shard.get() as usize].pass(reply.time_ms);
-            let mut late = self.models[shard.get() as usize].clone();
-            assert_eq!(Said::from(&reply), late.get(key), "read of {key:?} at g{gid}");
+            self.models[shard.get() as usize].advance_time(reply.time_ms);
+            let mut model = self.models[shard.get() as usize].clone();
+            assert_eq!(ModelReply::from(&reply), model.get(key), "read of {key:?} at g{gid}");
             if !self.is_frozen(gid) {
-                late.pass(now_ms);
-                assert_eq!(Said::from(&reply), late.get(key), "the leader's clock agrees");
+                model.advance_time(now_ms);
+                assert_eq!(ModelReply::from(&reply), model.get(key), "the leader's clock agrees");
             }
         } else {
             assert!(matches!(reply.code(), Code::WrongGroup | Code::NotReady), "not served: {reply:?}");
@@ -259,43 +260,46 @@ impl Run {
     }
 
     fn progress(&mut self, index: usize) {
-        let wanted: Vec<(u64, Action)> = (1..=GROUPS)
+        let pending: Vec<(u64, Action)> = (1..=GROUPS)
             .flat_map(|gid| self.group(gid).leader.kv.actions().into_iter().map(move |action| (gid, action)))
             .filter(|(_, action)| matches!(action, Action::Pull { .. } | Action::DeleteAtSource { .. }))
             .collect();
-        let Some((gid, action)) = wanted.get(index % wanted.len().max(1)) else { return };
+        let Some((gid, action)) = pending.get(index % pending.len().max(1)) else { return };
         let Action::Pull { shard, .. } = action else {
-            return self.travel(Step::Delete { gid: *gid, answered: true });
+            return self.step_move(Step::Delete { gid: *gid, acknowledged: true });
         };
-        self.travel(Step::Seal { gid: *gid, shard: shard.get() });
-        let (messages, abandons) = (self.world.messages.len(), self.abandons.len());
+        self.step_move(Step::Seal { gid: *gid, shard: shard.get() });
+        let (messages, abandons) = (self.cluster.messages.len(), self.abandons.len());
         self.pull(*gid, *shard, false);
-        if self.world.messages.len() > messages {
-            self.travel(Step::Deliver { message: messages });
+        if self.cluster.messages.len() > messages {
+            self.step_move(Step::Deliver { message: messages });
         }
         if self.abandons.len() > abandons {
-            self.travel(Step::LateAbandon { index: abandons });
+            self.step_move(Step::LateAbandon { index: abandons });
         }
-        self.arrivals += usize::from(self.group(*gid).leader.kv.phase(*shard) != ShardPhase::Pulling);
+        self.completed_moves += usize::from(self.group(*gid).leader.kv.phase(*shard) != ShardPhase::Pulling);
     }
 
     fn pull(&mut self, gid: u64, shard: ShardId, lagging: bool) {
-        let Some(action) = self.world.pull_of(GroupId(gid), shard) else { return };
+        let Some(action) = self.cluster.pull_action(GroupId(gid), shard) else { return };
         let Action::Pull { from, config, .. } = &action else { return };
-        let at = AtConfig { shard: shard.get(), config: config.get() };
-        let source = self.world.groups.iter().find(|group| group.leader.kv.gid() == *from).expect("a source");
+        let at = MoveId { shard: shard.get(), config: config.get() };
+        let source =
+            self.cluster.groups.iter().find(|group| group.leader.kv.gid() == *from).expect("a source");
         let replica = source.lagging.as_ref().filter(|_| lagging).unwrap_or(&source.leader);
-        match self.world.ask(replica, &action) {
-            TransferAnswer::Chunk(chunk) => self.world.messages.push(Message { to: GroupId(gid), chunk }),
-            TransferAnswer::OutDated => self.abandons.push((GroupId(gid), at)),
-            TransferAnswer::NotReady | TransferAnswer::SealFirst => {}
+        match self.cluster.query_transfer(replica, &action) {
+            TransferReply::Chunk(chunk) => {
+                self.cluster.messages.push(ChunkInFlight { to: GroupId(gid), chunk })
+            }
+            TransferReply::OutDated => self.abandons.push((GroupId(gid), at)),
+            TransferReply::NotReady | TransferReply::NeedsSeal => {}
         }
     }
 
     // At most one group serves a shard.
     fn check_owners(&mut self) {
         for shard in (0..SHARDS).map(ShardId) {
-            let serving = (1..=GROUPS).filter(|gid| self.serves(*gid, shard)).count();
+            let serving = (1..=GROUPS).filter(|gid| self.is_serving(*gid, shard)).count();
             assert!(serving <= 1, "shard {shard} is served {serving} times");
         }
     }
@@ -303,25 +307,27 @@ impl Run {
     /// Every fault ends; everything must arrive, and be as the model says.
     pub fn heal(&mut self) {
         self.thaw_all();
-        self.world.now_ms += 1;
-        let now_ms = self.world.now_ms;
-        self.world.settle();
-        let last = self.world.configs.last().expect("there is one").clone();
+        self.cluster.now_ms += 1;
+        let now_ms = self.cluster.now_ms;
+        self.cluster.settle();
+        let last = self.cluster.configs.last().expect("there is one").clone();
         for (shard, gid) in last.owners() {
-            assert!(self.serves(gid.get(), shard), "shard {shard} is served by its owner");
+            assert!(self.is_serving(gid.get(), shard), "shard {shard} is served by its owner");
             self.group(gid.get()).tick(shard.get(), now_ms);
-            self.models[shard.get() as usize].pass(now_ms);
-            let expected = self.models[shard.get() as usize].all();
+            self.models[shard.get() as usize].advance_time(now_ms);
+            let expected = self.models[shard.get() as usize].live_entries();
             assert_eq!(scan(self.group(gid.get()), shard, now_ms), expected, "shard {shard}");
         }
-        for group in &mut self.world.groups {
-            let Answer::Status(status) = group.leader.query(Query::Status) else { panic!("not a status") };
-            assert_eq!((status.settled, status.debts), (last.num, 0), "everything settles");
+        for group in &mut self.cluster.groups {
+            let QueryResult::Status(status) = group.leader.query(Query::Status) else {
+                panic!("not a status")
+            };
+            assert_eq!((status.settled, status.pending_source_gcs), (last.num, 0), "everything settles");
             let digest = group.leader.digest();
-            group.leader.sweep();
+            group.leader.collect_garbage();
             assert_eq!(group.leader.digest(), digest, "sweeping changes no digest");
-            assert_eq!(group.leader.sweep(), 0, "a sweep leaves nothing to sweep");
-            assert_eq!(group.leader.copy().digest(), digest, "a copy of the rows is a replica");
+            assert_eq!(group.leader.collect_garbage(), 0, "a sweep leaves nothing to sweep");
+            assert_eq!(group.leader.clone_from_rows().digest(), digest, "a copy of the rows is a replica");
         }
     }
 }
@@ -331,7 +337,7 @@ fn scan(group: &Group, shard: ShardId, now_ms: u64) -> Vec<(Vec<u8>, Vec<u8>, u6
     loop {
         let end = Bytes::new();
         let query = Query::Scan { shard, start, end, rows_max: 2, keys_only: false, now_ms };
-        let Answer::Page(page) = group.leader.query(query) else { panic!("not a page") };
+        let QueryResult::Page(page) = group.leader.query(query) else { panic!("not a page") };
         rows.extend(page.rows.iter().map(|row| (row.key.to_vec(), row.value.to_vec(), row.version)));
         match page.next {
             Some(next) => start = next,

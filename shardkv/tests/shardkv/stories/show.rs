@@ -72,20 +72,22 @@ pub fn action(action: &Action) -> String {
         Action::Report { settled } => format!("report {settled:?}"),
         Action::Expire { shard } => format!("expire {shard:?}"),
         Action::AwaitRestore { restore } => format!("await restore {restore}"),
-        Action::AwaitFreeze { freeze, beat, lease_ms } => {
-            format!("await freeze {freeze} beat {beat}, {lease_ms} ms")
+        Action::AwaitFreezeExpiry { freeze, renewals, lease_ms } => {
+            format!("await freeze {freeze} beat {renewals}, {lease_ms} ms")
         }
     }
 }
 
 pub fn row_key(key: &RowKey) -> String {
     match key {
-        RowKey::Data { prefix, key } => format!("{:?}@{:?} {}", prefix.shard, prefix.acquired, text(key)),
+        RowKey::Data { prefix, key } => {
+            format!("{:?}@{:?} {}", prefix.shard, prefix.acquired_config, text(key))
+        }
         RowKey::Session { prefix, client, lane } => {
-            format!("{:?}@{:?} session {client}/{lane}", prefix.shard, prefix.acquired)
+            format!("{:?}@{:?} session {client}/{lane}", prefix.shard, prefix.acquired_config)
         }
         RowKey::Change { prefix, number } => {
-            format!("{:?}@{:?} change {number}", prefix.shard, prefix.acquired)
+            format!("{:?}@{:?} change {number}", prefix.shard, prefix.acquired_config)
         }
         other => format!("{other:?}"),
     }

@@ -12,30 +12,30 @@ use crate::error::BenchError;
 use crate::target::Target;
 
 /// One operation may take no longer, everywhere: the witness remembers replaced values for longer than that.
-pub const OPERATION_MAX: Duration = Duration::from_secs(10);
+pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to what is measured; clones share it.
 pub trait Store: Clone + Send + 'static {
     /// Stores a whole value.
-    fn put(&mut self, key: Bytes, value: Bytes) -> impl Future<Output = Result<(), Trouble>> + Send;
+    fn put(&mut self, key: Bytes, value: Bytes) -> impl Future<Output = Result<(), StoreError>> + Send;
     /// Reads a value, linearizably.
-    fn get(&mut self, key: Bytes) -> impl Future<Output = Result<Option<Bytes>, Trouble>> + Send;
+    fn get(&mut self, key: Bytes) -> impl Future<Output = Result<Option<Bytes>, StoreError>> + Send;
     /// Adds to the end of a value.
-    fn append(&mut self, key: Bytes, suffix: Bytes) -> impl Future<Output = Result<(), Trouble>> + Send;
+    fn append(&mut self, key: Bytes, suffix: Bytes) -> impl Future<Output = Result<(), StoreError>> + Send;
     /// Reads the first `rows` keys from `start` up to but without `end`, in key order.
     fn scan(
         &mut self,
         start: Bytes,
         end: Bytes,
         rows: usize,
-    ) -> impl Future<Output = Result<Vec<(Bytes, Bytes)>, Trouble>> + Send;
+    ) -> impl Future<Output = Result<Vec<(Bytes, Bytes)>, StoreError>> + Send;
 }
 
 /// An operation that failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Trouble {
+pub struct StoreError {
     /// Whether it may have been done nevertheless.
-    pub unknown: bool,
+    pub is_indeterminate: bool,
     /// What the client library says.
     pub message: String,
 }
@@ -44,40 +44,42 @@ pub struct Trouble {
 #[derive(Clone)]
 pub enum AnyStore {
     /// To a Flotilla cluster.
-    Flotilla(flotilla::Flotilla),
+    Flotilla(flotilla::FlotillaStore),
     /// To an etcd cluster.
-    Etcd(etcd::Etcd),
+    Etcd(etcd::EtcdStore),
     /// To a Redis server.
-    Redis(redis::Redis),
+    Redis(redis::RedisStore),
 }
 
 impl AnyStore {
-    /// Opens one connection for so many clients; `at` says which of several it is. Opening it and each operation may take `limit`,
-    /// operations `OPERATION_MAX` at most.
+    /// Opens one connection for so many clients; `index` says which of several it is. Opening it and each operation may take `connect_timeout`,
+    /// operations `OPERATION_TIMEOUT` at most.
     pub async fn open(
         target: Target,
         endpoints: &[String],
-        at: usize,
+        index: usize,
         clients: usize,
-        limit: Duration,
+        connect_timeout: Duration,
     ) -> Result<Self, BenchError> {
-        let each = limit.min(OPERATION_MAX);
+        let operation_timeout = connect_timeout.min(OPERATION_TIMEOUT);
         let opening = async {
             match target {
-                Target::Flotilla => flotilla::open(endpoints, clients, each).await.map(Self::Flotilla),
-                Target::Etcd => etcd::open(endpoints, each).await.map(Self::Etcd),
-                Target::Redis => redis::open(endpoints, at, each).await.map(Self::Redis),
+                Target::Flotilla => {
+                    flotilla::open(endpoints, clients, operation_timeout).await.map(Self::Flotilla)
+                }
+                Target::Etcd => etcd::open(endpoints, operation_timeout).await.map(Self::Etcd),
+                Target::Redis => redis::open(endpoints, index, operation_timeout).await.map(Self::Redis),
             }
         };
-        let opened = tokio::time::timeout(limit, Box::pin(opening)).await;
-        let opened = opened.unwrap_or_else(|_| Err(format!("no answer within {limit:?}")));
+        let opened = tokio::time::timeout(connect_timeout, Box::pin(opening)).await;
+        let opened = opened.unwrap_or_else(|_| Err(format!("no answer within {connect_timeout:?}")));
         let endpoints = endpoints.join(",");
-        opened.map_err(|why| BenchError::Connect { target: target.name(), endpoints, why })
+        opened.map_err(|reason| BenchError::Connect { target: target.name(), endpoints, reason })
     }
 }
 
 // Boxed: each caller moves its future before that begins, and would move as much as the largest of the three takes.
-macro_rules! each {
+macro_rules! dispatch {
     ($store:expr, $inner:ident => $call:expr) => {
         match $store {
             AnyStore::Flotilla($inner) => Box::pin($call).await,
@@ -88,19 +90,24 @@ macro_rules! each {
 }
 
 impl Store for AnyStore {
-    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Trouble> {
-        each!(self, store => store.put(key, value))
+    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
+        dispatch!(self, store => store.put(key, value))
     }
 
-    async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, Trouble> {
-        each!(self, store => store.get(key))
+    async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, StoreError> {
+        dispatch!(self, store => store.get(key))
     }
 
-    async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<(), Trouble> {
-        each!(self, store => store.append(key, suffix))
+    async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<(), StoreError> {
+        dispatch!(self, store => store.append(key, suffix))
     }
 
-    async fn scan(&mut self, start: Bytes, end: Bytes, rows: usize) -> Result<Vec<(Bytes, Bytes)>, Trouble> {
-        each!(self, store => store.scan(start, end, rows))
+    async fn scan(
+        &mut self,
+        start: Bytes,
+        end: Bytes,
+        rows: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        dispatch!(self, store => store.scan(start, end, rows))
     }
 }

@@ -6,28 +6,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 /// The first complaints tell what is wrong; thousands more tell nothing new.
-const KEPT_MAX: usize = 10;
+const MESSAGES_MAX: usize = 10;
 
 /// Counts checks and keeps the first complaints.
 #[derive(Debug, Default)]
-pub struct Complaints {
+pub struct Findings {
     checks: AtomicU64,
-    count: AtomicU64,
-    first: Mutex<Vec<String>>,
+    violations: AtomicU64,
+    first_violations: Mutex<Vec<String>>,
 }
 
-impl Complaints {
+impl Findings {
     /// One more thing was looked at.
-    pub fn checked(&self) {
+    pub fn record_check(&self) {
         self.checks.fetch_add(1, Ordering::Relaxed);
     }
 
     /// It was wrong.
-    pub fn add(&self, what: impl Display) {
-        self.count.fetch_add(1, Ordering::Relaxed);
-        let mut first = self.first.lock();
-        if first.len() < KEPT_MAX {
-            first.push(what.to_string());
+    pub fn record_violation(&self, message: impl Display) {
+        self.violations.fetch_add(1, Ordering::Relaxed);
+        let mut first_violations = self.first_violations.lock();
+        if first_violations.len() < MESSAGES_MAX {
+            first_violations.push(message.to_string());
         }
     }
 
@@ -37,12 +37,12 @@ impl Complaints {
     }
 
     /// How many complaints there were.
-    pub fn count(&self) -> u64 {
-        self.count.load(Ordering::Relaxed)
+    pub fn violations(&self) -> u64 {
+        self.violations.load(Ordering::Relaxed)
     }
 
     /// The first of them.
-    pub fn first(&self) -> Vec<String> {
-        self.first.lock().clone()
+    pub fn first_violations(&self) -> Vec<String> {
+        self.first_violations.lock().clone()
     }
 }

@@ -2,80 +2,83 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::watched::Watched;
-use super::{Complaints, Ended};
-use crate::value::{Seen, Token, Values};
+use super::watched_keys::WatchedKeys;
+use super::{Findings, WriteOutcome};
+use crate::value::{DecodedValue, ValueCodec, WriteTag};
 
 /// The watched keys. Times are nanoseconds since any moment.
 #[derive(Debug)]
-pub struct Lists {
-    keys: Watched<BTreeMap<Token, Appended>>,
-    complaints: Complaints,
+pub struct AppendVerifier {
+    keys: WatchedKeys<BTreeMap<WriteTag, AppendInterval>>,
+    findings: Findings,
 }
 
 /// One append.
 #[derive(Clone, Copy, Debug)]
-struct Appended {
+struct AppendInterval {
     start: u64,
     /// None: of unknown outcome.
     end: Option<u64>,
 }
 
-impl Lists {
+impl AppendVerifier {
     /// Watches about `watched` of these keys, which are empty.
     pub fn new(keys: u32, watched: u32) -> Self {
-        Self { keys: Watched::new(keys, watched), complaints: Complaints::default() }
+        Self { keys: WatchedKeys::new(keys, watched), findings: Findings::default() }
     }
 
     /// The numbers of the watched keys.
-    pub fn watched(&self) -> Vec<u32> {
-        self.keys.numbers()
+    pub fn watched_keys(&self) -> Vec<u32> {
+        self.keys.key_numbers()
     }
 
     /// What was found.
-    pub fn complaints(&self) -> &Complaints {
-        &self.complaints
+    pub fn findings(&self) -> &Findings {
+        &self.findings
     }
 
     /// An append ended.
-    pub fn note(&self, token: Token, start: u64, ended: Ended, end: u64) {
-        let Some(place) = self.keys.place(token.key) else { return };
-        let end = match ended {
-            Ended::Done => Some(end),
-            Ended::Unknown => None,
-            Ended::Not => return,
+    pub fn record_append(&self, tag: WriteTag, start: u64, outcome: WriteOutcome, end: u64) {
+        let Some(state) = self.keys.get(tag.key) else { return };
+        let end = match outcome {
+            WriteOutcome::Acked => Some(end),
+            WriteOutcome::Unknown => None,
+            WriteOutcome::Failed => return,
         };
-        place.lock().insert(token, Appended { start, end });
+        state.lock().insert(tag, AppendInterval { start, end });
     }
 
     /// Compares a watched key's value, read when all was over, with what was appended.
-    pub fn judge(&self, key: u32, value: Option<&[u8]>, values: &Values) {
-        let Some(place) = self.keys.place(key) else { return };
-        self.complaints.checked();
-        let appended = place.lock();
+    pub fn verify(&self, key: u32, value: Option<&[u8]>, values: &ValueCodec) {
+        let Some(state) = self.keys.get(key) else { return };
+        self.findings.record_check();
+        let appended = state.lock();
         let chunks = value.unwrap_or_default().chunks(values.length());
-        let mut seen = BTreeSet::new();
+        let mut observed = BTreeSet::new();
         // When the latest of the appends so far began: what stands behind it must not have ended before.
-        let mut latest = 0;
+        let mut latest_start = 0;
         for chunk in chunks {
-            let told = values.read(chunk, true);
-            let Seen::Ours(token) = told else {
-                self.complaints.add(format_args!("key {key} holds {told:?}, which nobody appended"));
+            let decoded = values.decode(chunk, true);
+            let DecodedValue::Valid(tag) = decoded else {
+                self.findings
+                    .record_violation(format_args!("key {key} holds {decoded:?}, which nobody appended"));
                 continue;
             };
-            let Some(append) = appended.get(&token).filter(|_| seen.insert(token)) else {
-                self.complaints.add(format_args!("key {key} holds {token} twice, or though it was refused"));
+            let Some(append) = appended.get(&tag).filter(|_| observed.insert(tag)) else {
+                self.findings
+                    .record_violation(format_args!("key {key} holds {tag} twice, or though it was refused"));
                 continue;
             };
-            if append.end.is_some_and(|end| end < latest) {
-                self.complaints
-                    .add(format_args!("key {key} holds {token} behind one that began after it ended"));
+            if append.end.is_some_and(|end| end < latest_start) {
+                self.findings.record_violation(format_args!(
+                    "key {key} holds {tag} behind one that began after it ended"
+                ));
             }
-            latest = latest.max(append.start);
+            latest_start = latest_start.max(append.start);
         }
-        let missing = appended.iter().filter(|(token, append)| append.end.is_some() && !seen.contains(token));
-        missing.for_each(|(token, _)| {
-            self.complaints.add(format_args!("key {key} lacks {token}, which was acknowledged"));
+        let missing = appended.iter().filter(|(tag, append)| append.end.is_some() && !observed.contains(tag));
+        missing.for_each(|(tag, _)| {
+            self.findings.record_violation(format_args!("key {key} lacks {tag}, which was acknowledged"));
         });
     }
 }
@@ -84,40 +87,40 @@ impl Lists {
 mod tests {
     use super::*;
 
-    fn token(number: u32) -> Token {
-        Token { key: 0, client: 1, number }
+    fn tag(seq: u32) -> WriteTag {
+        WriteTag { key: 0, client: 1, seq }
     }
 
     /// Three appends, the last of unknown outcome; how many complaints this order of them gives.
-    fn complaints(order: &[u32]) -> u64 {
-        let (lists, values) = (Lists::new(1, 1), Values::new(3, 24));
-        lists.note(token(1), 10, Ended::Done, 20);
-        lists.note(token(2), 30, Ended::Done, 40);
-        lists.note(token(3), 50, Ended::Unknown, 60);
-        lists.note(token(4), 50, Ended::Not, 60);
-        let value: Vec<u8> = order.iter().flat_map(|number| values.make(token(*number))).collect();
-        lists.judge(0, Some(&value), &values);
-        lists.complaints().count()
+    fn count_violations(order: &[u32]) -> u64 {
+        let (lists, values) = (AppendVerifier::new(1, 1), ValueCodec::new(3, 24));
+        lists.record_append(tag(1), 10, WriteOutcome::Acked, 20);
+        lists.record_append(tag(2), 30, WriteOutcome::Acked, 40);
+        lists.record_append(tag(3), 50, WriteOutcome::Unknown, 60);
+        lists.record_append(tag(4), 50, WriteOutcome::Failed, 60);
+        let value: Vec<u8> = order.iter().flat_map(|number| values.encode(tag(*number))).collect();
+        lists.verify(0, Some(&value), &values);
+        lists.findings().violations()
     }
 
     #[test]
-    fn each_acknowledged_append_is_there_once_and_in_order() {
-        assert_eq!(complaints(&[1, 2]), 0);
-        assert_eq!(complaints(&[1, 2, 3]), 0);
-        assert_eq!(complaints(&[1]), 1, "lost");
-        assert_eq!(complaints(&[]), 2, "both lost");
-        assert_eq!(complaints(&[1, 2, 2]), 1, "twice");
-        assert_eq!(complaints(&[2, 1]), 1, "turned round");
-        assert_eq!(complaints(&[1, 2, 4]), 1, "refused");
-        assert_eq!(complaints(&[3, 1, 2]), 2, "before what had ended when it began");
+    fn acknowledged_appends_must_appear_once_and_in_order() {
+        assert_eq!(count_violations(&[1, 2]), 0);
+        assert_eq!(count_violations(&[1, 2, 3]), 0);
+        assert_eq!(count_violations(&[1]), 1, "lost");
+        assert_eq!(count_violations(&[]), 2, "both lost");
+        assert_eq!(count_violations(&[1, 2, 2]), 1, "twice");
+        assert_eq!(count_violations(&[2, 1]), 1, "turned round");
+        assert_eq!(count_violations(&[1, 2, 4]), 1, "refused");
+        assert_eq!(count_violations(&[3, 1, 2]), 2, "before what had ended when it began");
     }
 
     #[test]
-    fn damage_is_found() {
-        let (lists, values) = (Lists::new(1, 1), Values::new(3, 24));
-        lists.note(token(1), 10, Ended::Done, 20);
-        let value = values.make(token(1));
-        lists.judge(0, Some(&value[..20]), &values);
-        assert_eq!(lists.complaints().count(), 2, "damaged, so the append is not there either");
+    fn truncated_append_is_detected() {
+        let (lists, values) = (AppendVerifier::new(1, 1), ValueCodec::new(3, 24));
+        lists.record_append(tag(1), 10, WriteOutcome::Acked, 20);
+        let value = values.encode(tag(1));
+        lists.verify(0, Some(&value[..20]), &values);
+        assert_eq!(lists.findings().violations(), 2, "damaged, so the append is not there either");
     }
 }

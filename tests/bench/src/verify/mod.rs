@@ -3,8 +3,8 @@
 //! Some keys are watched: every write to them is noted when it is sent and when it is acknowledged. Every read of them
 //! during the run, and one of each when all is over, must give a value that a register with one place could hold:
 //!
-//! * not one that an acknowledged write replaced before the read began ([`Registers`]);
-//! * of appends, every acknowledged one exactly once, in an order that fits the times ([`Lists`]).
+//! * not one that an acknowledged write replaced before the read began ([`RegisterVerifier`]);
+//! * of appends, every acknowledged one exactly once, in an order that fits the times ([`AppendVerifier`]).
 //!
 //! A write of unknown outcome may be there or not. Not checked: keys that are not watched, beyond that their values are
 //! whole and theirs; and whether two reads agree on the order of writes that overlapped (`checker` does that).
@@ -12,19 +12,19 @@
 mod findings;
 mod lists;
 mod registers;
-mod watched;
+mod watched_keys;
 
-pub use findings::Complaints;
-pub use lists::Lists;
-pub use registers::Registers;
+pub use findings::Findings;
+pub use lists::AppendVerifier;
+pub use registers::RegisterVerifier;
 
 /// How a write ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ended {
+pub enum WriteOutcome {
     /// It was acknowledged.
-    Done,
+    Acked,
     /// It may have been done.
     Unknown,
     /// It was not done.
-    Not,
+    Failed,
 }

@@ -10,104 +10,114 @@ use anyhow::{Context, Result};
 use flotilla_env::Rng;
 use tokio::time::sleep;
 
-use super::{Class, Struck};
+use super::{FaultClass, InjectedFault};
 use crate::host::command::run;
-use crate::host::disk::text;
-use crate::run::context::Arena;
+use crate::host::disk::path_string;
+use crate::run::context::RunContext;
 
 /// How long all replicas may take to be there before such a fault, and to be there again after it.
-const HEALTHY_BEFORE: Duration = Duration::from_secs(20);
-const HEALTHY_AFTER: Duration = Duration::from_secs(90);
+const HEALTHY_BEFORE_TIMEOUT: Duration = Duration::from_secs(20);
+const HEALTHY_AFTER_TIMEOUT: Duration = Duration::from_secs(90);
 /// So long the others go on without a node that is to forget things.
-const WITHOUT: Duration = Duration::from_secs(3);
+const STALE_DISK_DOWNTIME: Duration = Duration::from_secs(3);
 /// How long a rotten node is given to come back as it is.
-const ROTTEN: Duration = Duration::from_secs(20);
+const CORRUPT_RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) async fn strike(class: Class, arena: &Arena, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
-    if !arena.wait_healthy(HEALTHY_BEFORE).await {
+pub(super) async fn inject(
+    class: FaultClass,
+    ctx: &RunContext,
+    rng: &Rng,
+    hold: Duration,
+) -> Result<Option<InjectedFault>> {
+    if !ctx.wait_healthy(HEALTHY_BEFORE_TIMEOUT).await {
         return Ok(None);
     }
-    let node = arena.some_node(rng);
-    let Some(_claim) = arena.claim(&[node]) else { return Ok(None) };
+    let node = ctx.pick_node(rng);
+    let Some(_claim) = ctx.claim(&[node]) else { return Ok(None) };
     match class {
-        Class::Wipe => wipe(arena, node, hold).await,
-        Class::OldCopy => old_copy(arena, node, hold).await,
-        _ => rot(arena, node, rng, hold).await,
+        FaultClass::Wipe => wipe_disk(ctx, node, hold).await,
+        FaultClass::StaleDisk => restore_stale_disk(ctx, node, hold).await,
+        _ => corrupt(ctx, node, rng, hold).await,
     }
 }
 
-async fn wipe(arena: &Arena, node: u64, hold: Duration) -> Result<Option<Struck>> {
-    let died = arena.fleet.kill(&[node])?;
+async fn wipe_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option<InjectedFault>> {
+    let kill_evidence = ctx.nodes.kill(&[node])?;
     sleep(hold).await;
-    let files = remove(arena, node)?;
-    arena.start(node)?;
-    arena.expect_healthy(HEALTHY_AFTER, &format!("node {node} came back with an empty disk")).await;
-    Ok(Struck::new([node], "", format!("{died}, {files} files removed")))
+    let files = remove_data_dir(ctx, node)?;
+    ctx.start_node(node)?;
+    ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("node {node} came back with an empty disk")).await;
+    Ok(InjectedFault::new([node], "", format!("{kill_evidence}, {files} files removed")))
 }
 
-async fn rot(arena: &Arena, node: u64, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
-    let died = arena.fleet.kill(&[node])?;
-    let Some(damage) = damage(&arena.fleet.node(node)?.process.plan().data, rng)? else {
-        arena.start(node)?;
+async fn corrupt(ctx: &RunContext, node: u64, rng: &Rng, hold: Duration) -> Result<Option<InjectedFault>> {
+    let kill_evidence = ctx.nodes.kill(&[node])?;
+    let Some(damage) = corrupt_random_file(&ctx.nodes.node(node)?.process.spec().data, rng)? else {
+        ctx.start_node(node)?;
         return Ok(None);
     };
     sleep(hold).await;
     // Whether it starts, stops later, or never notices is its business; what it must not do is to answer wrongly.
-    arena.start(node)?;
-    arena.fleet.may_be_down(node);
-    let went_on = arena.wait_healthy(ROTTEN).await && arena.digests_of(node).await;
+    ctx.start_node(node)?;
+    ctx.nodes.allow_exit(node);
+    let kept_serving = ctx.wait_healthy(CORRUPT_RESTART_TIMEOUT).await && ctx.can_compute_digests(node).await;
     // Also then the disk is replaced: what is damaged and was not read yet stops the node some day, and again at each start.
-    if arena.runs(node) {
-        arena.fleet.kill(&[node])?;
+    if ctx.is_running(node) {
+        ctx.nodes.kill(&[node])?;
     }
-    remove(arena, node)?;
-    arena.start(node)?;
-    arena.expect_healthy(HEALTHY_AFTER, &format!("node {node}, rotten, was given an empty disk")).await;
-    let outcome = match went_on {
+    remove_data_dir(ctx, node)?;
+    ctx.start_node(node)?;
+    ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("node {node}, rotten, was given an empty disk")).await;
+    let outcome = match kept_serving {
         true => "the node went on, and was given an empty disk",
         false => "the node refused, and was given an empty disk",
     };
-    arena.fleet.must_be_up(node);
-    Ok(Struck::new([node], format!("{damage}; {outcome}"), format!("{died}; {damage}")))
+    ctx.nodes.forbid_exit(node);
+    Ok(InjectedFault::new([node], format!("{damage}; {outcome}"), format!("{kill_evidence}; {damage}")))
 }
 
 /// The node runs on for a while after the copy was made. While it is down again the others commit without it, so they have
 /// everything that was ever acknowledged when it comes back and has forgotten some.
-async fn old_copy(arena: &Arena, node: u64, hold: Duration) -> Result<Option<Struck>> {
-    let data = arena.fleet.node(node)?.process.plan().data.clone();
+async fn restore_stale_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option<InjectedFault>> {
+    let data = ctx.nodes.node(node)?.process.spec().data.clone();
     let copy = data.with_extension("old");
-    arena.fleet.kill(&[node])?;
-    run(&["cp", "-a", &text(&data), &text(&copy)]).await?;
-    arena.start(node)?;
-    arena.expect_healthy(HEALTHY_AFTER, &format!("node {node} was restarted")).await;
+    ctx.nodes.kill(&[node])?;
+    run(&["cp", "-a", &path_string(&data), &path_string(&copy)]).await?;
+    ctx.start_node(node)?;
+    ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("node {node} was restarted")).await;
     sleep(hold).await;
-    let died = arena.fleet.kill(&[node])?;
-    sleep(WITHOUT).await;
-    remove(arena, node)?;
+    let kill_evidence = ctx.nodes.kill(&[node])?;
+    sleep(STALE_DISK_DOWNTIME).await;
+    remove_data_dir(ctx, node)?;
     fs::rename(&copy, &data).with_context(|| format!("cannot rename {}", copy.display()))?;
-    arena.recorder.event("forgot", Some(node), "");
-    arena.start(node)?;
-    arena.expect_healthy(HEALTHY_AFTER, &format!("node {node} came back with an old copy of its disk")).await;
-    Ok(Struck::new([node], format!("{} ms old", hold.as_millis()), format!("{died}, the copy is back")))
+    ctx.recorder.event("forgot", Some(node), "");
+    ctx.start_node(node)?;
+    ctx.expect_healthy(HEALTHY_AFTER_TIMEOUT, &format!("node {node} came back with an old copy of its disk"))
+        .await;
+    Ok(InjectedFault::new(
+        [node],
+        format!("{} ms old", hold.as_millis()),
+        format!("{kill_evidence}, the copy is back"),
+    ))
 }
 
 /// Removes all that a node has on disk; gives how many files.
-fn remove(arena: &Arena, node: u64) -> Result<usize> {
-    let data = &arena.fleet.node(node)?.process.plan().data;
-    let count = files(data).len();
+fn remove_data_dir(ctx: &RunContext, node: u64) -> Result<usize> {
+    let data = &ctx.nodes.node(node)?.process.spec().data;
+    let count = list_files(data).len();
     fs::remove_dir_all(data).with_context(|| format!("cannot remove {}", data.display()))?;
     Ok(count)
 }
 
 /// Every file below a folder with something in it, in the order of names.
-fn files(folder: &Path) -> Vec<PathBuf> {
+fn list_files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else if entry.metadata().is_ok_and(|data| data.len() > 0) {
                 found.push(path);
             }
@@ -118,25 +128,25 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Damages one file; says how. None: there is none.
-fn damage(data: &Path, rng: &Rng) -> Result<Option<String>> {
+fn corrupt_random_file(data: &Path, rng: &Rng) -> Result<Option<String>> {
     // What only people read is no damage.
     let holds_data =
         |path: &PathBuf| !path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("LOG"));
-    let files: Vec<PathBuf> = files(data).into_iter().filter(holds_data).collect();
+    let files: Vec<PathBuf> = list_files(data).into_iter().filter(holds_data).collect();
     let Some(path) = rng.pick(&files) else { return Ok(None) };
     let mut file = File::options().read(true).write(true).open(path)?;
     let length = file.metadata()?.len();
     let name = path.strip_prefix(data).unwrap_or(path).display();
-    let at = rng.below(length);
+    let offset = rng.below(length);
     if rng.permille(300) {
-        file.set_len(at)?;
-        return Ok(Some(format!("{name} was cut from {length} to {at} bytes")));
+        file.set_len(offset)?;
+        return Ok(Some(format!("{name} was cut from {length} to {offset} bytes")));
     }
     let mut byte = [0];
-    file.seek(SeekFrom::Start(at))?;
+    file.seek(SeekFrom::Start(offset))?;
     file.read_exact(&mut byte)?;
     byte[0] ^= 1 << rng.below(8);
-    file.seek(SeekFrom::Start(at))?;
+    file.seek(SeekFrom::Start(offset))?;
     file.write_all(&byte)?;
-    Ok(Some(format!("a bit of byte {at} of {name} was flipped")))
+    Ok(Some(format!("a bit of byte {offset} of {name} was flipped")))
 }

@@ -10,91 +10,105 @@ use anyhow::Result;
 use flotilla_env::Rng;
 use tokio::time::{sleep, timeout};
 
-use super::trace::{STEPS, Tracer};
-use super::{Class, Struck};
-use crate::node::watch::Picture;
-use crate::run::context::Arena;
+use super::trace::{DISK_SYSCALLS, Tracer};
+use super::{FaultClass, InjectedFault};
+use crate::node::watch::ClusterStatus;
+use crate::run::context::RunContext;
 
 /// How long the others may take to throw away what a node misses, and the node until it installs their snapshot.
-const MISS_MAX: Duration = Duration::from_secs(40);
-const INSTALL_MAX: Duration = Duration::from_secs(20);
+const LOG_PURGE_TIMEOUT: Duration = Duration::from_secs(40);
+const INSTALL_START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How far into an install the node dies. All of it takes some tens of milliseconds.
-const INTO: Range<Duration> = Duration::ZERO..Duration::from_millis(8);
-const LOOK: Duration = Duration::from_millis(1);
+const KILL_DELAY: Range<Duration> = Duration::ZERO..Duration::from_millis(8);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// SIGKILL right before some call by which the node changes its disk: the call does nothing any more.
-pub(super) async fn at_call(arena: &Arena, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
-    let node = arena.some_node(rng);
-    let Some(_claim) = arena.claim(&[node]) else { return Ok(None) };
-    let process = &arena.fleet.node(node)?.process;
-    let Some((pid, (calls, most))) = process.pid().zip(rng.pick(&STEPS).copied()) else { return Ok(None) };
-    let inject = format!("signal=KILL:when={}", rng.within(1..most + 1));
-    arena.fleet.may_be_down(node);
-    let tracer = Tracer::attach(pid, calls, &inject, process.plan().folder.join("strace")).await?;
-    let met = arena.held(Duration::ZERO, async || Ok(tracer.tampered())).await;
-    let last = tracer.last();
-    if tracer.detach().await?.max(met?) == 0 {
+pub(super) async fn kill_at_syscall(
+    ctx: &RunContext,
+    rng: &Rng,
+    hold: Duration,
+) -> Result<Option<InjectedFault>> {
+    let node = ctx.pick_node(rng);
+    let Some(_claim) = ctx.claim(&[node]) else { return Ok(None) };
+    let process = &ctx.nodes.node(node)?.process;
+    let Some((pid, (calls, calls_max))) = process.pid().zip(rng.pick(&DISK_SYSCALLS).copied()) else {
+        return Ok(None);
+    };
+    let inject_spec = format!("signal=KILL:when={}", rng.within(1..calls_max + 1));
+    ctx.nodes.allow_exit(node);
+    let tracer = Tracer::attach(pid, calls, &inject_spec, process.spec().dir.join("strace")).await?;
+    let hits = ctx.hold_fault(Duration::ZERO, async || Ok(tracer.injected_count())).await;
+    let last_syscall = tracer.last_syscall();
+    if tracer.detach().await?.max(hits?) == 0 {
         // No thread came so far in time.
-        arena.fleet.must_be_up(node);
+        ctx.nodes.forbid_exit(node);
         return Ok(None);
     }
     sleep(hold).await;
-    arena.start_anew(node).await?;
-    Ok(Struck::new([node], format!("{calls}, {inject}"), format!("{last}: killed by SIGKILL")))
+    ctx.force_restart(node).await?;
+    Ok(InjectedFault::new(
+        [node],
+        format!("{calls}, {inject_spec}"),
+        format!("{last_syscall}: killed by SIGKILL"),
+    ))
 }
 
 /// SIGKILL in the middle of the install of a snapshot. The node is away until the others no longer have the entries that it misses.
-pub(super) async fn in_install(arena: &Arena, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
-    let node = arena.some_node(rng);
-    let Some(_claim) = arena.claim(&[node]) else { return Ok(None) };
-    let mut evidence = arena.fleet.kill(&[node])?;
-    let needs_one = timeout(MISS_MAX, misses(arena, node)).await.is_ok();
-    arena.start(node)?;
-    let data = &arena.fleet.node(node)?.process.plan().data;
+pub(super) async fn kill_during_snapshot_install(
+    ctx: &RunContext,
+    rng: &Rng,
+    hold: Duration,
+) -> Result<Option<InjectedFault>> {
+    let node = ctx.pick_node(rng);
+    let Some(_claim) = ctx.claim(&[node]) else { return Ok(None) };
+    let mut evidence = ctx.nodes.kill(&[node])?;
+    let needs_snapshot = timeout(LOG_PURGE_TIMEOUT, wait_until_log_purged(ctx, node)).await.is_ok();
+    ctx.start_node(node)?;
+    let data = &ctx.nodes.node(node)?.process.spec().data;
     let mut installed = Vec::new();
-    if needs_one && timeout(INSTALL_MAX, installs(data)).await.is_ok() {
-        sleep(rng.duration(INTO)).await;
-        evidence = arena.fleet.kill(&[node])?;
-        installed = half_installed(data);
+    if needs_snapshot && timeout(INSTALL_START_TIMEOUT, wait_for_snapshot_install(data)).await.is_ok() {
+        sleep(rng.duration(KILL_DELAY)).await;
+        evidence = ctx.nodes.kill(&[node])?;
+        installed = replicas_installing_snapshot(data);
         sleep(hold).await;
-        arena.start(node)?;
+        ctx.start_node(node)?;
     }
     // Without an install, or after it, it was a kill as others are.
-    let only = installed.is_empty().then_some(Class::Kill);
-    Ok(Some(Struck { nodes: vec![node], detail: installed.join(", "), evidence, only }))
+    let downgraded_to = installed.is_empty().then_some(FaultClass::Kill);
+    Ok(Some(InjectedFault { nodes: vec![node], detail: installed.join(", "), evidence, downgraded_to }))
 }
 
 /// Returns once some group has thrown away entries that a node has never seen, which is down.
-async fn misses(arena: &Arena, node: u64) {
-    let mut pictures = arena.pictures.clone();
+async fn wait_until_log_purged(ctx: &RunContext, node: u64) {
+    let mut statuses = ctx.statuses.clone();
     // The next picture may be from before its death.
-    pictures.mark_unchanged();
+    statuses.mark_unchanged();
     for _ in 0..2 {
-        if pictures.changed().await.is_err() {
+        if statuses.changed().await.is_err() {
             return;
         }
     }
-    let mut seen = BTreeMap::new();
-    let is_gone = |picture: &Picture| {
-        picture.committed_on(node).into_iter().any(|(gid, committed)| {
-            let seen = *seen.entry(gid).or_insert(committed);
-            picture.purged.get(&gid).is_some_and(|purged| *purged > seen)
+    let mut committed_at_kill = BTreeMap::new();
+    let is_purged = |status: &ClusterStatus| {
+        status.committed_on(node).into_iter().any(|(gid, committed)| {
+            let committed_at_kill = *committed_at_kill.entry(gid).or_insert(committed);
+            status.purged.get(&gid).is_some_and(|purged| *purged > committed_at_kill)
         })
     };
-    drop(pictures.wait_for(is_gone).await);
+    drop(statuses.wait_for(is_purged).await);
 }
 
 /// Returns once a node installs a snapshot.
-async fn installs(data: &Path) {
-    while half_installed(data).is_empty() {
-        sleep(LOOK).await;
+async fn wait_for_snapshot_install(data: &Path) {
+    while replicas_installing_snapshot(data).is_empty() {
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The replicas of a node that have a second database: a snapshot becomes one before the old one goes.
-fn half_installed(data: &Path) -> Vec<String> {
-    let names = |folder: &Path| {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn replicas_installing_snapshot(data: &Path) -> Vec<String> {
+    let names = |dir: &Path| {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect::<Vec<_>>()
     };
     let replicas = data.join("data");
@@ -109,13 +123,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_install_shows_in_a_second_database() {
+    fn second_database_indicates_snapshot_install() {
         let dir = std::env::temp_dir().join(format!("installs-{}", std::process::id()));
-        assert_eq!(half_installed(&dir), Vec::<String>::new(), "nothing is there yet");
+        assert_eq!(replicas_installing_snapshot(&dir), Vec::<String>::new(), "nothing is there yet");
         for name in ["g1-i1-m1/db-3", "g1-i1-m1/snapshot-7-1", "g2-i1-m4/db-1", "g2-i1-m4/db-2"] {
             fs::create_dir_all(dir.join("data").join(name)).expect("a temporary directory");
         }
-        assert_eq!(half_installed(&dir), ["g2-i1-m4"]);
+        assert_eq!(replicas_installing_snapshot(&dir), ["g2-i1-m4"]);
         fs::remove_dir_all(&dir).expect("it is ours");
     }
 }

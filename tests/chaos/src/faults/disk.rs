@@ -7,99 +7,110 @@ use anyhow::{Context, Result};
 use flotilla_env::Rng;
 use tokio::time::sleep;
 
-use super::trace::{SYNCS, Tracer};
-use super::{Class, Struck, corruption};
+use super::trace::{SYNC_SYSCALLS, Tracer};
+use super::{FaultClass, InjectedFault, corruption};
 use crate::host::disk::Disk;
-use crate::run::context::Arena;
+use crate::run::context::RunContext;
 
 /// So few bytes left is full.
-const FULL_BYTES: u64 = 64 * 1024;
+const FULL_DISK_FREE_BYTES_MAX: u64 = 64 * 1024;
 const CANARY: &str = "canary";
 /// While all machines are off nothing happens: more of it shows nothing.
-const ALL_OFF_MAX: Duration = Duration::from_millis(500);
+const FULL_OUTAGE_DURATION_MAX: Duration = Duration::from_millis(500);
 
-pub(super) async fn strike(class: Class, arena: &Arena, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
-    let node = arena.some_node(rng);
+pub(super) async fn inject(
+    class: FaultClass,
+    ctx: &RunContext,
+    rng: &Rng,
+    hold: Duration,
+) -> Result<Option<InjectedFault>> {
+    let node = ctx.pick_node(rng);
     match class {
-        Class::PowerLoss => power_loss(arena, &[node], hold).await,
-        Class::PowerLossAll => power_loss(arena, &arena.fleet.ids(), hold.min(ALL_OFF_MAX)).await,
-        Class::FullDisk => full(arena, node, hold).await,
-        Class::IoError => {
-            let after = rng.within(1..6);
-            traced(arena, node, &format!("error=EIO:when={after}+"), hold, true).await
+        FaultClass::PowerLoss => power_loss(ctx, &[node], hold).await,
+        FaultClass::PowerLossAll => {
+            power_loss(ctx, &ctx.nodes.ids(), hold.min(FULL_OUTAGE_DURATION_MAX)).await
         }
-        Class::SlowDisk => traced(arena, node, "delay_enter=100000", hold, false).await,
-        _ => corruption::strike(class, arena, rng, hold).await,
+        FaultClass::FullDisk => fill_disk(ctx, node, hold).await,
+        FaultClass::IoError => {
+            let after = rng.within(1..6);
+            inject_sync_fault(ctx, node, &format!("error=EIO:when={after}+"), hold, true).await
+        }
+        FaultClass::SlowDisk => inject_sync_fault(ctx, node, "delay_enter=100000", hold, false).await,
+        _ => corruption::inject(class, ctx, rng, hold).await,
     }
 }
 
-fn disk(arena: &Arena, node: u64) -> Result<&Disk> {
-    arena.fleet.node(node)?.disk.as_ref().with_context(|| format!("node {node} has no disk of its own"))
+fn disk(ctx: &RunContext, node: u64) -> Result<&Disk> {
+    ctx.nodes.node(node)?.disk.as_ref().with_context(|| format!("node {node} has no disk of its own"))
 }
 
 /// The power of all these nodes goes at once.
-async fn power_loss(arena: &Arena, nodes: &[u64], hold: Duration) -> Result<Option<Struck>> {
-    let Some(_claim) = arena.claim(nodes) else { return Ok(None) };
+async fn power_loss(ctx: &RunContext, nodes: &[u64], hold: Duration) -> Result<Option<InjectedFault>> {
+    let Some(_claim) = ctx.claim(nodes) else { return Ok(None) };
     for node in nodes {
-        arena.fleet.may_be_down(*node);
+        ctx.nodes.allow_exit(*node);
         // Written and not synced, so that its loss shows that unsynced data is lost.
-        fs::write(disk(arena, *node)?.path().join(CANARY), CANARY)?;
+        fs::write(disk(ctx, *node)?.path().join(CANARY), CANARY)?;
     }
     for node in nodes {
-        disk(arena, *node)?.cut()?;
+        disk(ctx, *node)?.cut_power()?;
     }
-    let died = arena.fleet.kill(nodes)?;
+    let kill_evidence = ctx.nodes.kill(nodes)?;
     sleep(hold).await;
     let mut lost = Vec::new();
     for node in nodes {
-        disk(arena, *node)?.again().await?;
-        let canary = disk(arena, *node)?.path().join(CANARY);
+        disk(ctx, *node)?.remount().await?;
+        let canary = disk(ctx, *node)?.path().join(CANARY);
         if fs::read_to_string(&canary).unwrap_or_default() != CANARY {
             lost.push(*node);
         }
         // It may be there, empty.
         drop(fs::remove_file(canary));
-        arena.start(*node)?;
+        ctx.start_node(*node)?;
     }
-    let evidence = format!("unsynced data of nodes {lost:?} was lost; {died}");
-    Ok(Struck::new(nodes, "", if lost.is_empty() { String::new() } else { evidence }))
+    let evidence = format!("unsynced data of nodes {lost:?} was lost; {kill_evidence}");
+    Ok(InjectedFault::new(nodes, "", if lost.is_empty() { String::new() } else { evidence }))
 }
 
-async fn full(arena: &Arena, node: u64, hold: Duration) -> Result<Option<Struck>> {
-    let Some(_claim) = arena.claim(&[node]) else { return Ok(None) };
-    let before = arena.fleet.node(node)?.process.log_text().len();
+async fn fill_disk(ctx: &RunContext, node: u64, hold: Duration) -> Result<Option<InjectedFault>> {
+    let Some(_claim) = ctx.claim(&[node]) else { return Ok(None) };
+    let before = ctx.nodes.node(node)?.process.log_text().len();
     // It may well stop, and must not be believed to serve.
-    arena.fleet.may_be_down(node);
-    let left = disk(arena, node)?.fill().await?;
+    ctx.nodes.allow_exit(node);
+    let free_bytes = disk(ctx, node)?.fill().await?;
     sleep(hold).await;
-    disk(arena, node)?.empty();
-    let log = arena.fleet.node(node)?.process.log_text();
-    let noticed = log.get(before..).unwrap_or_default().matches("No space left").count();
-    arena.start_anew(node).await?;
-    let evidence = format!("{left} bytes were left, the node's log says so {noticed} times");
-    Ok(Struck::new([node], "", if left < FULL_BYTES { evidence } else { String::new() }))
+    disk(ctx, node)?.remove_ballast();
+    let log = ctx.nodes.node(node)?.process.log_text();
+    let enospc_count = log.get(before..).unwrap_or_default().matches("No space left").count();
+    ctx.force_restart(node).await?;
+    let evidence = format!("{free_bytes} bytes were left, the node's log says so {enospc_count} times");
+    Ok(InjectedFault::new(
+        [node],
+        "",
+        if free_bytes < FULL_DISK_FREE_BYTES_MAX { evidence } else { String::new() },
+    ))
 }
 
 /// Syncs of a node are tampered with. `fatal`: the node may stop, and is started anew afterwards.
-async fn traced(
-    arena: &Arena,
+async fn inject_sync_fault(
+    ctx: &RunContext,
     node: u64,
-    inject: &str,
+    inject_spec: &str,
     hold: Duration,
     fatal: bool,
-) -> Result<Option<Struck>> {
-    let Some(_claim) = arena.claim(&[node]) else { return Ok(None) };
-    let process = &arena.fleet.node(node)?.process;
+) -> Result<Option<InjectedFault>> {
+    let Some(_claim) = ctx.claim(&[node]) else { return Ok(None) };
+    let process = &ctx.nodes.node(node)?.process;
     let Some(pid) = process.pid() else { return Ok(None) };
     if fatal {
-        arena.fleet.may_be_down(node);
+        ctx.nodes.allow_exit(node);
     }
-    let tracer = Tracer::attach(pid, SYNCS, inject, process.plan().folder.join("strace")).await?;
-    let met = arena.held(hold, async || Ok(tracer.tampered())).await;
-    let calls = tracer.detach().await?.max(met?);
+    let tracer = Tracer::attach(pid, SYNC_SYSCALLS, inject_spec, process.spec().dir.join("strace")).await?;
+    let hits = ctx.hold_fault(hold, async || Ok(tracer.injected_count())).await;
+    let calls = tracer.detach().await?.max(hits?);
     if fatal {
-        arena.start_anew(node).await?;
+        ctx.force_restart(node).await?;
     }
     let evidence = if calls == 0 { String::new() } else { format!("{calls} syncs were tampered with") };
-    Ok(Struck::new([node], inject, evidence))
+    Ok(InjectedFault::new([node], inject_spec, evidence))
 }

@@ -8,17 +8,22 @@ use std::time::Duration;
 use anyhow::Result;
 use flotilla_env::Rng;
 
-use super::{Class, Struck};
+use super::{FaultClass, InjectedFault};
 use crate::net::CLIENTS;
-use crate::net::filter::{Filter, Verb};
-use crate::net::link_faults::Mood;
-use crate::run::context::Arena;
+use crate::net::filter::{FilterAction, PacketFilter};
+use crate::net::link_faults::LinkFault;
+use crate::run::context::RunContext;
 
 /// Directed links, from whom to whom.
-type Links = Vec<(u64, u64)>;
+type LinkList = Vec<(u64, u64)>;
 
-pub(super) async fn strike(class: Class, arena: &Arena, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
-    let Some((links, detail)) = which(class, arena, rng) else { return Ok(None) };
+pub(super) async fn inject(
+    class: FaultClass,
+    ctx: &RunContext,
+    rng: &Rng,
+    hold: Duration,
+) -> Result<Option<InjectedFault>> {
+    let Some((links, detail)) = choose_links(class, ctx, rng) else { return Ok(None) };
     // Three nodes are a ring already.
     if links.is_empty() {
         return Ok(None);
@@ -26,113 +31,130 @@ pub(super) async fn strike(class: Class, arena: &Arena, rng: &Rng, hold: Duratio
     let nodes: BTreeSet<u64> =
         links.iter().flat_map(|(from, to)| [*from, *to]).filter(|end| *end != CLIENTS).collect();
     let evidence = match class {
-        Class::Delay => {
-            moody(arena, &links, Mood::Late(Duration::ZERO..Duration::from_millis(150)), hold).await
+        FaultClass::Delay => {
+            inject_with_proxy(
+                ctx,
+                &links,
+                LinkFault::Delayed(Duration::ZERO..Duration::from_millis(150)),
+                hold,
+            )
+            .await
         }
-        Class::HalfOpen => moody(arena, &links, Mood::HalfOpen, hold).await,
-        Class::Reset if !arena.filters => moody(arena, &links, Mood::Reset, hold).await,
-        Class::Reset => filtered(arena, links, Verb::Reset, hold).await?,
-        Class::Loss => filtered(arena, links, Verb::Lose, hold).await?,
-        _ if arena.filters => filtered(arena, links, Verb::Drop, hold).await?,
-        _ => moody(arena, &links, Mood::Held, hold).await,
+        FaultClass::HalfOpen => inject_with_proxy(ctx, &links, LinkFault::HalfOpen, hold).await,
+        FaultClass::Reset if !ctx.use_packet_filters => {
+            inject_with_proxy(ctx, &links, LinkFault::Reset, hold).await
+        }
+        FaultClass::Reset => inject_with_packet_filter(ctx, links, FilterAction::Reset, hold).await?,
+        FaultClass::PacketLoss => {
+            inject_with_packet_filter(ctx, links, FilterAction::RandomLoss, hold).await?
+        }
+        _ if ctx.use_packet_filters => {
+            inject_with_packet_filter(ctx, links, FilterAction::Drop, hold).await?
+        }
+        _ => inject_with_proxy(ctx, &links, LinkFault::Stalled, hold).await,
     };
-    Ok(Struck::new(nodes.into_iter().collect::<Vec<_>>(), detail, evidence))
+    Ok(InjectedFault::new(nodes.into_iter().collect::<Vec<_>>(), detail, evidence))
 }
 
-async fn filtered(arena: &Arena, links: Links, verb: Verb, hold: Duration) -> Result<String> {
-    let filter = Filter::install(arena.fleet.ground(), links, verb).await?;
-    let ground = arena.fleet.ground();
-    let met = arena.held(hold, async || filter.met(ground).await).await;
-    filter.remove(ground).await?;
-    let packets = met?;
+async fn inject_with_packet_filter(
+    ctx: &RunContext,
+    links: LinkList,
+    action: FilterAction,
+    hold: Duration,
+) -> Result<String> {
+    let filter = PacketFilter::install(ctx.nodes.network(), links, action).await?;
+    let network = ctx.nodes.network();
+    let hits = ctx.hold_fault(hold, async || filter.matched_packets(network).await).await;
+    filter.remove(network).await?;
+    let packets = hits?;
     Ok(if packets == 0 { String::new() } else { format!("{packets} packets met the filters") })
 }
 
-async fn moody(arena: &Arena, links: &Links, mood: Mood, hold: Duration) -> String {
-    let all = arena.fleet.links();
-    let before = all.touched(links);
-    all.set(links, &mood);
-    let held = arena.held(hold, async || Ok(all.touched(links) - before)).await;
-    all.set(links, &Mood::Clear);
-    let touched = held.unwrap_or(0);
-    if touched == 0 { String::new() } else { format!("{touched} pieces or connections were touched") }
+async fn inject_with_proxy(ctx: &RunContext, links: &LinkList, fault: LinkFault, hold: Duration) -> String {
+    let all = ctx.nodes.links();
+    let before = all.hits(links);
+    all.set(links, &fault);
+    let hits = ctx.hold_fault(hold, async || Ok(all.hits(links) - before)).await;
+    all.set(links, &LinkFault::Healthy);
+    let hits = hits.unwrap_or(0);
+    if hits == 0 { String::new() } else { format!("{hits} pieces or connections were touched") }
 }
 
 /// Which links; none: it makes no sense now.
-fn which(class: Class, arena: &Arena, rng: &Rng) -> Option<(Links, String)> {
-    let mut nodes = arena.fleet.ids();
+fn choose_links(class: FaultClass, ctx: &RunContext, rng: &Rng) -> Option<(LinkList, String)> {
+    let mut nodes = ctx.nodes.ids();
     rng.shuffle(&mut nodes);
-    let one = arena.some_node(rng);
-    let others = nodes.iter().copied().filter(|node| *node != one);
+    let victim = ctx.pick_node(rng);
+    let others = nodes.iter().copied().filter(|node| *node != victim);
     Some(match class {
-        Class::Halves => {
+        FaultClass::PartitionHalves => {
             let (left, right) = nodes.split_at(nodes.len() / 2);
             (between(left, right), format!("{left:?} | {right:?}"))
         }
-        Class::Bridge => {
+        FaultClass::PartitionBridge => {
             let (bridge, rest) = nodes.split_first()?;
             let (left, right) = rest.split_at(rest.len() / 2);
             (between(left, right), format!("{left:?} | {right:?}, node {bridge} hears both"))
         }
-        Class::Ring => (ring(&nodes), format!("ring {nodes:?}")),
-        Class::OneWay if rng.permille(500) => {
-            (others.map(|other| (other, one)).collect(), format!("node {one} hears no other node"))
+        FaultClass::PartitionRing => (ring(&nodes), format!("ring {nodes:?}")),
+        FaultClass::PartitionOneWay if rng.permille(500) => {
+            (others.map(|other| (other, victim)).collect(), format!("node {victim} hears no other node"))
         }
-        Class::OneWay => {
-            (others.map(|other| (one, other)).collect(), format!("no other node hears node {one}"))
+        FaultClass::PartitionOneWay => {
+            (others.map(|other| (victim, other)).collect(), format!("no other node hears node {victim}"))
         }
-        Class::CutClients => (between(&[CLIENTS], &[one]), format!("clients | node {one}")),
-        Class::CutPeers => {
-            (between(&[one], &others.collect::<Vec<_>>()), format!("node {one} | other nodes"))
+        FaultClass::CutClients => (between(&[CLIENTS], &[victim]), format!("clients | node {victim}")),
+        FaultClass::CutPeers => {
+            (between(&[victim], &others.collect::<Vec<_>>()), format!("node {victim} | other nodes"))
         }
-        Class::CutMovers => movers(arena, rng)?,
-        Class::Delay => (every(&nodes), "0 to 150 ms on every link".to_owned()),
-        Class::Loss => (every(&nodes), "a tenth of the packets of every link".to_owned()),
+        FaultClass::CutMoveLinks => cut_move_links(ctx, rng)?,
+        FaultClass::Delay => (all_links(&nodes), "0 to 150 ms on every link".to_owned()),
+        FaultClass::PacketLoss => (all_links(&nodes), "a tenth of the packets of every link".to_owned()),
         _ => {
-            let far: Vec<u64> = others.chain([CLIENTS]).collect();
-            (between(&[one], &far), format!("every link of node {one}"))
+            let peers: Vec<u64> = others.chain([CLIENTS]).collect();
+            (between(&[victim], &peers), format!("every link of node {victim}"))
         }
     })
 }
 
 /// Both directions between each of these and each of those.
-fn between(these: &[u64], those: &[u64]) -> Links {
-    let pairs = these.iter().flat_map(|this| those.iter().map(move |that| (*this, *that)));
+fn between(left: &[u64], right: &[u64]) -> LinkList {
+    let pairs = left.iter().flat_map(|from| right.iter().map(move |to| (*from, *to)));
     let pairs: BTreeSet<(u64, u64)> =
-        pairs.filter(|(this, that)| this != that).flat_map(|(a, b)| [(a, b), (b, a)]).collect();
+        pairs.filter(|(from, to)| from != to).flat_map(|(a, b)| [(a, b), (b, a)]).collect();
     pairs.into_iter().collect()
 }
 
 /// Every link between nodes, and between them and clients.
-fn every(nodes: &[u64]) -> Links {
+fn all_links(nodes: &[u64]) -> LinkList {
     let all = [nodes, &[CLIENTS]].concat();
     between(&all, &all)
 }
 
-fn ring(nodes: &[u64]) -> Links {
-    let apart = |a: usize, b: usize| {
+fn ring(nodes: &[u64]) -> LinkList {
+    let not_adjacent = |a: usize, b: usize| {
         let distance = a.abs_diff(b);
         distance > 1 && distance < nodes.len() - 1
     };
     let all = (0..nodes.len()).flat_map(|a| (0..nodes.len()).map(move |b| (a, b)));
-    all.filter(|(a, b)| apart(*a, *b)).map(|(a, b)| (nodes[a], nodes[b])).collect()
+    all.filter(|(a, b)| not_adjacent(*a, *b)).map(|(a, b)| (nodes[a], nodes[b])).collect()
 }
 
 /// The nodes of a move's source and of its target, those of both left out. A move is started by the administrators.
-fn movers(arena: &Arena, rng: &Rng) -> Option<(Links, String)> {
-    let picture = arena.picture();
-    let mut groups = picture.groups();
+fn cut_move_links(ctx: &RunContext, rng: &Rng) -> Option<(LinkList, String)> {
+    let status = ctx.cluster_status();
+    let mut groups = status.groups();
     rng.shuffle(&mut groups);
     let mut pairs = groups.iter().flat_map(|source| groups.iter().map(move |target| (*source, *target)));
     pairs.find_map(|(source, target)| {
-        let (here, there) = (picture.nodes_of(source), picture.nodes_of(target));
-        let these: Vec<u64> = here.difference(&there).copied().collect();
-        let those: Vec<u64> = there.difference(&here).copied().collect();
-        if these.is_empty() || those.is_empty() {
+        let (source_nodes, target_nodes) = (status.nodes_of(source), status.nodes_of(target));
+        let left: Vec<u64> = source_nodes.difference(&target_nodes).copied().collect();
+        let right: Vec<u64> = target_nodes.difference(&source_nodes).copied().collect();
+        if left.is_empty() || right.is_empty() {
             return None;
         }
-        arena.ask_move(source, target);
-        Some((between(&these, &those), format!("groups {source} {these:?} | {target} {those:?}")))
+        ctx.request_move(source, target);
+        Some((between(&left, &right), format!("groups {source} {left:?} | {target} {right:?}")))
     })
 }
 
@@ -141,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cuts_name_both_directions_and_nobody_twice() {
+    fn partitions_list_each_link_once_in_both_directions() {
         assert_eq!(between(&[1], &[2]), [(1, 2), (2, 1)]);
         assert_eq!(between(&[1, 2], &[1, 2]), [(1, 2), (2, 1)]);
         // Of five in a ring, each hears two and not the other two.

@@ -7,74 +7,79 @@ use flotilla_env::Rng;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use super::{Class, Struck, crash_points};
-use crate::run::context::Arena;
+use super::{FaultClass, InjectedFault, crash_points};
+use crate::run::context::RunContext;
 
 /// The longest pause: ten election timeouts.
 const PAUSE_MAX: Duration = Duration::from_millis(6500);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// How long the kernel may take to stop a process.
-const STOP_MAX: Duration = Duration::from_secs(2);
-const LOOK: Duration = Duration::from_millis(2);
+const SIGSTOP_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-pub(super) async fn strike(class: Class, arena: &Arena, rng: &Rng, hold: Duration) -> Result<Option<Struck>> {
+pub(super) async fn inject(
+    class: FaultClass,
+    ctx: &RunContext,
+    rng: &Rng,
+    hold: Duration,
+) -> Result<Option<InjectedFault>> {
     match class {
-        Class::Kill => kill(arena, vec![arena.some_node(rng)], hold).await,
-        Class::KillGroup => {
-            let Some(gid) = rng.pick(&arena.picture().groups()).copied() else { return Ok(None) };
-            kill(arena, arena.picture().nodes_of(gid).into_iter().collect(), hold).await
+        FaultClass::Kill => kill(ctx, vec![ctx.pick_node(rng)], hold).await,
+        FaultClass::KillGroup => {
+            let Some(gid) = rng.pick(&ctx.cluster_status().groups()).copied() else { return Ok(None) };
+            kill(ctx, ctx.cluster_status().nodes_of(gid).into_iter().collect(), hold).await
         }
-        Class::KillAll => kill(arena, arena.fleet.ids(), hold).await,
-        Class::KillControllers => {
-            let mut nodes: Vec<u64> = arena.picture().nodes_of(0).into_iter().collect();
+        FaultClass::KillAll => kill(ctx, ctx.nodes.ids(), hold).await,
+        FaultClass::KillControllers => {
+            let mut nodes: Vec<u64> = ctx.cluster_status().nodes_of(0).into_iter().collect();
             rng.shuffle(&mut nodes);
             nodes.truncate(nodes.len() / 2 + 1);
-            if nodes.is_empty() { Ok(None) } else { kill(arena, nodes, hold).await }
+            if nodes.is_empty() { Ok(None) } else { kill(ctx, nodes, hold).await }
         }
-        Class::KillCall => crash_points::at_call(arena, rng, hold).await,
-        Class::KillInstall => crash_points::in_install(arena, rng, hold).await,
-        Class::Pause => pause(arena, arena.some_node(rng), rng.duration(PAUSE_MIN..PAUSE_MAX)).await,
-        _ => rolling(arena).await,
+        FaultClass::KillAtSyscall => crash_points::kill_at_syscall(ctx, rng, hold).await,
+        FaultClass::KillDuringInstall => crash_points::kill_during_snapshot_install(ctx, rng, hold).await,
+        FaultClass::Pause => pause(ctx, ctx.pick_node(rng), rng.duration(PAUSE_MIN..PAUSE_MAX)).await,
+        _ => rolling_restart(ctx).await,
     }
 }
 
-async fn kill(arena: &Arena, nodes: Vec<u64>, hold: Duration) -> Result<Option<Struck>> {
-    let Some(_claim) = arena.claim(&nodes) else { return Ok(None) };
-    let evidence = arena.fleet.kill(&nodes)?;
+async fn kill(ctx: &RunContext, nodes: Vec<u64>, hold: Duration) -> Result<Option<InjectedFault>> {
+    let Some(_claim) = ctx.claim(&nodes) else { return Ok(None) };
+    let evidence = ctx.nodes.kill(&nodes)?;
     sleep(hold).await;
     for node in &nodes {
-        arena.start(*node)?;
+        ctx.start_node(*node)?;
     }
-    Ok(Struck::new(nodes, "", evidence))
+    Ok(InjectedFault::new(nodes, "", evidence))
 }
 
-async fn pause(arena: &Arena, node: u64, length: Duration) -> Result<Option<Struck>> {
-    let Some(_claim) = arena.claim(&[node]) else { return Ok(None) };
-    let process = &arena.fleet.node(node)?.process;
+async fn pause(ctx: &RunContext, node: u64, duration: Duration) -> Result<Option<InjectedFault>> {
+    let Some(_claim) = ctx.claim(&[node]) else { return Ok(None) };
+    let process = &ctx.nodes.node(node)?.process;
     process.signal(Signal::STOP)?;
     let mut waited = Duration::ZERO;
     while process.state() != Some('T') && process.state() != Some('t') {
-        ensure!(waited < STOP_MAX, "node {node} was stopped and is in state {:?}", process.state());
-        waited += LOOK;
-        sleep(LOOK).await;
+        ensure!(waited < SIGSTOP_TIMEOUT, "node {node} was stopped and is in state {:?}", process.state());
+        waited += POLL_INTERVAL;
+        sleep(POLL_INTERVAL).await;
     }
-    sleep(length).await;
+    sleep(duration).await;
     let state = process.state();
     process.signal(Signal::CONT)?;
-    let evidence = format!("state {} after {} ms", state.unwrap_or('-'), length.as_millis());
-    Ok(Struck::new([node], format!("{} ms", length.as_millis()), evidence))
+    let evidence = format!("state {} after {} ms", state.unwrap_or('-'), duration.as_millis());
+    Ok(InjectedFault::new([node], format!("{} ms", duration.as_millis()), evidence))
 }
 
-async fn rolling(arena: &Arena) -> Result<Option<Struck>> {
-    let Some(_claim) = arena.claim(&arena.fleet.ids()) else { return Ok(None) };
+async fn rolling_restart(ctx: &RunContext) -> Result<Option<InjectedFault>> {
+    let Some(_claim) = ctx.claim(&ctx.nodes.ids()) else { return Ok(None) };
     let mut evidence = Vec::new();
-    for node in arena.fleet.ids() {
-        arena.fleet.may_be_down(node);
-        let stopped = arena.fleet.node(node)?.process.stop().await?;
-        arena.start(node)?;
+    for node in ctx.nodes.ids() {
+        ctx.nodes.allow_exit(node);
+        let stopped = ctx.nodes.node(node)?.process.stop().await?;
+        ctx.start_node(node)?;
         evidence.push(format!("node {node}: {stopped}"));
         // As an operator would: the next one when this one is back.
-        arena.wait_healthy(Duration::from_secs(30)).await;
+        ctx.wait_healthy(Duration::from_secs(30)).await;
     }
-    Ok(Struck::new(arena.fleet.ids(), "one after the other", evidence.join(", ")))
+    Ok(InjectedFault::new(ctx.nodes.ids(), "one after the other", evidence.join(", ")))
 }

@@ -7,170 +7,170 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use super::cgroup;
-use super::cleanup::Tag;
-use super::command::{find, run_now};
-use crate::net::filter::Verb;
+use super::cleanup::RunTag;
+use super::command::{find_program, run_blocking};
+use crate::net::filter::FilterAction;
 
 /// Something that a fault needs of the machine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Need {
+pub enum Capability {
     /// Network namespaces, each node in its own.
-    Spaces,
+    NetworkNamespaces,
     /// Packet filters in them.
-    Packets,
+    PacketFilters,
     /// Packet filters that leave it to chance.
-    Losses,
+    PacketLoss,
     /// A file system of its own for each node, which can be cut off.
-    Disks,
+    LoopDisks,
     /// Syncs that do nothing.
-    Lies,
+    NoopFsync,
     /// Failing or slow system calls.
-    Calls,
+    SyscallInjection,
     /// Clocks of single processes.
-    Clocks,
+    ClockSkew,
     /// Limits on a process's CPU time.
-    Cpu,
+    CpuLimit,
     /// Limits on a process's memory.
-    Memory,
+    MemoryLimit,
 }
 
-const ALL: [Need; 9] = [
-    Need::Spaces,
-    Need::Packets,
-    Need::Losses,
-    Need::Disks,
-    Need::Lies,
-    Need::Calls,
-    Need::Clocks,
-    Need::Cpu,
-    Need::Memory,
+const ALL_CAPABILITIES: [Capability; 9] = [
+    Capability::NetworkNamespaces,
+    Capability::PacketFilters,
+    Capability::PacketLoss,
+    Capability::LoopDisks,
+    Capability::NoopFsync,
+    Capability::SyscallInjection,
+    Capability::ClockSkew,
+    Capability::CpuLimit,
+    Capability::MemoryLimit,
 ];
 
-impl Need {
+impl Capability {
     /// In words.
-    pub fn words(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
-            Self::Spaces => "network namespaces",
-            Self::Packets => "packet filters",
-            Self::Losses => "packets lost by chance",
-            Self::Disks => "a disk for each node",
-            Self::Lies => "disks that lie about syncs",
-            Self::Calls => "failing system calls",
-            Self::Clocks => "clocks of single processes",
-            Self::Cpu => "CPU limits",
-            Self::Memory => "memory limits",
+            Self::NetworkNamespaces => "network namespaces",
+            Self::PacketFilters => "packet filters",
+            Self::PacketLoss => "packets lost by chance",
+            Self::LoopDisks => "a disk for each node",
+            Self::NoopFsync => "disks that lie about syncs",
+            Self::SyscallInjection => "failing system calls",
+            Self::ClockSkew => "clocks of single processes",
+            Self::CpuLimit => "CPU limits",
+            Self::MemoryLimit => "memory limits",
         }
     }
 }
 
 /// What the machine can do, and why not where it cannot.
 #[derive(Clone, Debug)]
-pub struct Able {
-    found: BTreeMap<Need, Result<(), String>>,
+pub struct HostCapabilities {
+    results: BTreeMap<Capability, Result<(), String>>,
 }
 
-impl Able {
+impl HostCapabilities {
     /// Tries everything.
-    pub fn find(tag: &Tag) -> Self {
-        let found = ALL.map(|need| {
-            let tried = try_one(need, tag).map_err(|error| format!("{error:#}"));
-            (need, tried)
+    pub fn detect(tag: &RunTag) -> Self {
+        let results = ALL_CAPABILITIES.map(|capability| {
+            let result = check_capability(capability, tag).map_err(|error| format!("{error:#}"));
+            (capability, result)
         });
-        Self { found: found.into() }
+        Self { results: results.into() }
     }
 
     /// Whether the machine can do this.
-    pub fn can(&self, need: Need) -> bool {
-        self.why_not(need).is_none()
+    pub fn has(&self, capability: Capability) -> bool {
+        self.unsupported_reason(capability).is_none()
     }
 
     /// Why the machine cannot do this; none: it can.
-    pub fn why_not(&self, need: Need) -> Option<&str> {
-        self.found.get(&need).and_then(|found| found.as_ref().err()).map(String::as_str)
+    pub fn unsupported_reason(&self, capability: Capability) -> Option<&str> {
+        self.results.get(&capability).and_then(|result| result.as_ref().err()).map(String::as_str)
     }
 
     /// A line for each ability.
-    pub fn words(&self) -> String {
-        let line = |(need, found): (&Need, &Result<(), String>)| match found {
-            Ok(()) => format!("  yes  {}", need.words()),
-            Err(why) => format!("  no   {}: {why}", need.words()),
+    pub fn summary(&self) -> String {
+        let line = |(capability, result): (&Capability, &Result<(), String>)| match result {
+            Ok(()) => format!("  yes  {}", capability.description()),
+            Err(reason) => format!("  no   {}: {reason}", capability.description()),
         };
-        self.found.iter().map(line).collect::<Vec<_>>().join("\n")
+        self.results.iter().map(line).collect::<Vec<_>>().join("\n")
     }
 }
 
-fn try_one(need: Need, tag: &Tag) -> Result<()> {
-    match need {
-        Need::Spaces => spaces(tag),
-        Need::Packets => {
-            filter(tag, Verb::Drop.words())?;
-            filter(tag, Verb::Reset.words())
+fn check_capability(capability: Capability, tag: &RunTag) -> Result<()> {
+    match capability {
+        Capability::NetworkNamespaces => check_namespaces(tag),
+        Capability::PacketFilters => {
+            check_packet_filter(tag, FilterAction::Drop.iptables_args())?;
+            check_packet_filter(tag, FilterAction::Reset.iptables_args())
         }
-        Need::Losses => filter(tag, Verb::Lose.words()),
-        Need::Disks => disks(),
-        Need::Lies => lying_disk().map(drop),
-        Need::Calls => calls(),
-        Need::Clocks => fake_clock().map(drop),
-        Need::Cpu => cgroup::try_one(cgroup::Kind::Cpu, tag),
-        Need::Memory => cgroup::try_one(cgroup::Kind::Memory, tag),
+        Capability::PacketLoss => check_packet_filter(tag, FilterAction::RandomLoss.iptables_args()),
+        Capability::LoopDisks => check_loop_disks(),
+        Capability::NoopFsync => noop_fsync_library().map(drop),
+        Capability::SyscallInjection => check_syscall_injection(),
+        Capability::ClockSkew => clock_skew_library().map(drop),
+        Capability::CpuLimit => cgroup::check_support(cgroup::CgroupKind::Cpu, tag),
+        Capability::MemoryLimit => cgroup::check_support(cgroup::CgroupKind::Memory, tag),
     }
 }
 
-fn root() -> Result<()> {
+fn require_root() -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "needs root");
     Ok(())
 }
 
-fn tool(program: &str, package: &str) -> Result<PathBuf> {
-    find(program).with_context(|| format!("{program} is missing: install {package}"))
+fn require_tool(program: &str, package: &str) -> Result<PathBuf> {
+    find_program(program).with_context(|| format!("{program} is missing: install {package}"))
 }
 
-fn spaces(tag: &Tag) -> Result<()> {
-    root()?;
-    tool("ip", "iproute2")?;
-    tool("nsenter", "util-linux")?;
-    let name = tag.probe();
-    run_now(&["ip", "netns", "add", &name])?;
-    run_now(&["ip", "netns", "del", &name]).map(drop)
+fn check_namespaces(tag: &RunTag) -> Result<()> {
+    require_root()?;
+    require_tool("ip", "iproute2")?;
+    require_tool("nsenter", "util-linux")?;
+    let name = tag.probe_name();
+    run_blocking(&["ip", "netns", "add", &name])?;
+    run_blocking(&["ip", "netns", "del", &name]).map(drop)
 }
 
 /// Whether the kernel takes such a packet filter.
-fn filter(tag: &Tag, rule: &[&str]) -> Result<()> {
-    root()?;
-    tool("iptables", "iptables")?;
-    let name = tag.probe();
-    run_now(&["ip", "netns", "add", &name])?;
-    let inside = format!("--net=/run/netns/{name}");
-    let line = ["nsenter", &inside, "iptables", "-w", "-A", "INPUT", "-s", "10.9.9.9"];
-    let taken = run_now(&[&line[..], rule].concat());
-    run_now(&["ip", "netns", "del", &name])?;
-    taken.map(drop)
+fn check_packet_filter(tag: &RunTag, rule: &[&str]) -> Result<()> {
+    require_root()?;
+    require_tool("iptables", "iptables")?;
+    let name = tag.probe_name();
+    run_blocking(&["ip", "netns", "add", &name])?;
+    let netns_arg = format!("--net=/run/netns/{name}");
+    let line = ["nsenter", &netns_arg, "iptables", "-w", "-A", "INPUT", "-s", "10.9.9.9"];
+    let result = run_blocking(&[&line[..], rule].concat());
+    run_blocking(&["ip", "netns", "del", &name])?;
+    result.map(drop)
 }
 
-fn disks() -> Result<()> {
-    root()?;
-    tool("mkfs.ext4", "e2fsprogs")?;
-    tool("mount", "mount")?;
+fn check_loop_disks() -> Result<()> {
+    require_root()?;
+    require_tool("mkfs.ext4", "e2fsprogs")?;
+    require_tool("mount", "mount")?;
     ensure!(Path::new("/dev/loop-control").exists(), "there are no loop devices");
     Ok(())
 }
 
-fn calls() -> Result<()> {
-    tool("strace", "strace")?;
+fn check_syscall_injection() -> Result<()> {
+    require_tool("strace", "strace")?;
     let line = ["strace", "-o", "/dev/null", "-e", "trace=fsync", "-e", "inject=fsync:error=EIO", "true"];
-    run_now(&line)?;
+    run_blocking(&line)?;
     // Some systems let nobody but a parent trace a process that already runs.
-    let mut other = Command::new("sleep").arg("10").spawn().context("cannot run sleep")?;
-    let attached = attach(other.id());
+    let mut child = Command::new("sleep").arg("10").spawn().context("cannot run sleep")?;
+    let attached = check_ptrace_attach(child.id());
     // It may have ended by itself.
-    drop(other.kill());
-    drop(other.wait());
+    drop(child.kill());
+    drop(child.wait());
     attached
 }
 
-fn attach(pid: u32) -> Result<()> {
+fn check_ptrace_attach(pid: u32) -> Result<()> {
     let pid = pid.to_string();
-    let said = run_now(&[
+    let output = run_blocking(&[
         "timeout",
         "--preserve-status",
         "-s",
@@ -182,26 +182,25 @@ fn attach(pid: u32) -> Result<()> {
         "-p",
         &pid,
     ]);
-    match said {
+    match output {
         Err(error) if format!("{error:#}").contains("not permitted") => Err(error),
         _ => Ok(()),
     }
 }
 
 /// The library that gives a process another clock.
-pub(crate) fn fake_clock() -> Result<PathBuf> {
+pub(crate) fn clock_skew_library() -> Result<PathBuf> {
     // Not faketime's: the node's allocator does not bear it, and the node ends at once.
-    library(&["datefudge/datefudge.so"], "datefudge")
+    find_library(&["datefudge/datefudge.so"], "datefudge")
 }
 
 /// The library that turns every sync into nothing.
-pub(crate) fn lying_disk() -> Result<PathBuf> {
-    library(&["libeatmydata.so", "libeatmydata.so.1"], "eatmydata")
+pub(crate) fn noop_fsync_library() -> Result<PathBuf> {
+    find_library(&["libeatmydata.so", "libeatmydata.so.1"], "eatmydata")
 }
 
-fn library(names: &[&str], package: &str) -> Result<PathBuf> {
-    let folders = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
-    let mut paths =
-        folders.iter().flat_map(|folder| names.iter().map(move |name| Path::new(folder).join(name)));
+fn find_library(names: &[&str], package: &str) -> Result<PathBuf> {
+    let dirs = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
+    let mut paths = dirs.iter().flat_map(|dir| names.iter().map(move |name| Path::new(dir).join(name)));
     paths.find(|path| path.exists()).with_context(|| format!("{} is missing: install {package}", names[0]))
 }

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-use super::cleanup::Tag;
+use super::cleanup::RunTag;
 
 /// What is limited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum CgroupKind {
     /// CPU time.
     Cpu,
     /// Memory.
@@ -20,19 +20,19 @@ pub(crate) enum Kind {
 const PERIOD_US: u64 = 100_000;
 
 /// The folder below which groups of this kind are made: of the second kind of cgroups if there are such, else of the first.
-fn parent(kind: Kind) -> Result<(PathBuf, bool)> {
-    let top = Path::new("/sys/fs/cgroup");
+fn parent(kind: CgroupKind) -> Result<(PathBuf, bool)> {
+    let root = Path::new("/sys/fs/cgroup");
     let name = match kind {
-        Kind::Cpu => "cpu",
-        Kind::Memory => "memory",
+        CgroupKind::Cpu => "cpu",
+        CgroupKind::Memory => "memory",
     };
-    let enabled = fs::read_to_string(top.join("cgroup.subtree_control")).unwrap_or_default();
+    let enabled = fs::read_to_string(root.join("cgroup.subtree_control")).unwrap_or_default();
     if enabled.split_whitespace().any(|controller| controller == name) {
-        return Ok((top.to_owned(), true));
+        return Ok((root.to_owned(), true));
     }
-    let old = top.join(name);
-    if old.join("cgroup.procs").exists() {
-        return Ok((old, false));
+    let v1_dir = root.join(name);
+    if v1_dir.join("cgroup.procs").exists() {
+        return Ok((v1_dir, false));
     }
     bail!("no cgroup controller for {name} is there")
 }
@@ -40,21 +40,21 @@ fn parent(kind: Kind) -> Result<(PathBuf, bool)> {
 /// A group of processes. Dropping it does not remove it: the sweep does, once its processes are gone.
 #[derive(Debug)]
 pub(crate) struct Cgroup {
-    kind: Kind,
+    kind: CgroupKind,
     path: PathBuf,
-    second: bool,
+    is_v2: bool,
 }
 
 impl Cgroup {
     /// Makes one, or takes the one that is there.
-    pub fn make(kind: Kind, name: &str) -> Result<Self> {
-        let (parent, second) = parent(kind)?;
+    pub fn create(kind: CgroupKind, name: &str) -> Result<Self> {
+        let (parent, is_v2) = parent(kind)?;
         let path = parent.join(name);
         match fs::create_dir(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
                 Err(error).with_context(|| format!("cannot make {}", path.display()))
             }
-            _ => Ok(Self { kind, path, second }),
+            _ => Ok(Self { kind, path, is_v2 }),
         }
     }
 
@@ -64,38 +64,40 @@ impl Cgroup {
     }
 
     /// Limits it: to so many thousandths of one CPU, or to so many bytes.
-    pub fn limit(&self, limit: u64) -> Result<()> {
-        match (self.kind, self.second) {
-            (Kind::Cpu, true) => self.write("cpu.max", &format!("{} {PERIOD_US}", PERIOD_US * limit / 1000)),
-            (Kind::Cpu, false) => {
+    pub fn set_limit(&self, limit: u64) -> Result<()> {
+        match (self.kind, self.is_v2) {
+            (CgroupKind::Cpu, true) => {
+                self.write("cpu.max", &format!("{} {PERIOD_US}", PERIOD_US * limit / 1000))
+            }
+            (CgroupKind::Cpu, false) => {
                 self.write("cpu.cfs_period_us", &PERIOD_US.to_string())?;
                 self.write("cpu.cfs_quota_us", &(PERIOD_US * limit / 1000).to_string())
             }
-            (Kind::Memory, true) => self.write("memory.max", &limit.to_string()),
-            (Kind::Memory, false) => self.write("memory.limit_in_bytes", &limit.to_string()),
+            (CgroupKind::Memory, true) => self.write("memory.max", &limit.to_string()),
+            (CgroupKind::Memory, false) => self.write("memory.limit_in_bytes", &limit.to_string()),
         }
     }
 
     /// Takes the limit away.
-    pub fn free(&self) -> Result<()> {
-        match (self.kind, self.second) {
-            (Kind::Cpu, true) => self.write("cpu.max", "max"),
-            (Kind::Cpu, false) => self.write("cpu.cfs_quota_us", "-1"),
-            (Kind::Memory, true) => self.write("memory.max", "max"),
-            (Kind::Memory, false) => self.write("memory.limit_in_bytes", "-1"),
+    pub fn remove_limit(&self) -> Result<()> {
+        match (self.kind, self.is_v2) {
+            (CgroupKind::Cpu, true) => self.write("cpu.max", "max"),
+            (CgroupKind::Cpu, false) => self.write("cpu.cfs_quota_us", "-1"),
+            (CgroupKind::Memory, true) => self.write("memory.max", "max"),
+            (CgroupKind::Memory, false) => self.write("memory.limit_in_bytes", "-1"),
         }
     }
 
     /// How often the limit bit: periods throttled, or allocations that met the limit.
-    pub fn bites(&self) -> u64 {
-        let (file, name) = match (self.kind, self.second) {
-            (Kind::Cpu, _) => ("cpu.stat", "nr_throttled"),
-            (Kind::Memory, true) => ("memory.events", "max"),
-            (Kind::Memory, false) => ("memory.failcnt", ""),
+    pub fn limit_hits(&self) -> u64 {
+        let (file, name) = match (self.kind, self.is_v2) {
+            (CgroupKind::Cpu, _) => ("cpu.stat", "nr_throttled"),
+            (CgroupKind::Memory, true) => ("memory.events", "max"),
+            (CgroupKind::Memory, false) => ("memory.failcnt", ""),
         };
         let text = fs::read_to_string(self.path.join(file)).unwrap_or_default();
-        let of_line = |line: &str| line.strip_prefix(name).and_then(|rest| rest.trim().parse().ok());
-        text.lines().find_map(of_line).unwrap_or(0)
+        let parse_line = |line: &str| line.strip_prefix(name).and_then(|rest| rest.trim().parse().ok());
+        text.lines().find_map(parse_line).unwrap_or(0)
     }
 
     fn write(&self, file: &str, text: &str) -> Result<()> {
@@ -105,16 +107,16 @@ impl Cgroup {
 }
 
 /// Makes one and removes it.
-pub(crate) fn try_one(kind: Kind, tag: &Tag) -> Result<()> {
-    let group = Cgroup::make(kind, &tag.probe())?;
-    let limited = group.limit(1 << 30).and_then(|()| group.free());
+pub(crate) fn check_support(kind: CgroupKind, tag: &RunTag) -> Result<()> {
+    let group = Cgroup::create(kind, &tag.probe_name())?;
+    let limited = group.set_limit(1 << 30).and_then(|()| group.remove_limit());
     fs::remove_dir(&group.path).with_context(|| format!("cannot remove {}", group.path.display()))?;
     limited
 }
 
 /// Every group there is, of both kinds.
-pub(crate) fn all() -> Vec<PathBuf> {
-    let parents = [Kind::Cpu, Kind::Memory].into_iter().filter_map(|kind| parent(kind).ok());
+pub(crate) fn list_all() -> Vec<PathBuf> {
+    let parents = [CgroupKind::Cpu, CgroupKind::Memory].into_iter().filter_map(|kind| parent(kind).ok());
     let entries = parents.filter_map(|(path, _)| fs::read_dir(path).ok()).flatten().flatten();
     entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
 }

@@ -10,50 +10,50 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::cgroup;
-use super::command::run_now;
+use super::command::run_blocking;
 
 /// What every tag begins with. With a pid and a suffix it fits the 15 letters of a device's name.
 const PREFIX: &str = "flc";
 
 /// The tag of a run: unique on this machine while its process lives.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Tag(String);
+pub struct RunTag(String);
 
-impl Tag {
+impl RunTag {
     /// Of this process.
-    pub fn mine() -> Self {
+    pub fn current() -> Self {
         Self(format!("{PREFIX}{}", std::process::id()))
     }
 
     /// The tag itself.
-    pub fn text(&self) -> &str {
+    pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// For things that are tried once.
-    pub(crate) fn probe(&self) -> String {
+    pub(crate) fn probe_name(&self) -> String {
         format!("{}p", self.0)
     }
 
     /// For what belongs to a node.
-    pub(crate) fn node(&self, node: u64) -> String {
+    pub(crate) fn node_name(&self, node: u64) -> String {
         format!("{}n{node}", self.0)
     }
 
     /// The folder that holds everything of the run.
-    pub(crate) fn folder(&self, parent: &Path) -> PathBuf {
+    pub(crate) fn run_dir(&self, parent: &Path) -> PathBuf {
         parent.join(format!("chaos-{}", self.0))
     }
 
     /// The tag that a name begins with.
-    fn of(name: &str) -> Option<Self> {
+    fn parse(name: &str) -> Option<Self> {
         let rest = name.strip_prefix(PREFIX)?;
         let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
         (!digits.is_empty()).then(|| Self(format!("{PREFIX}{digits}")))
     }
 
     /// Whether some part of a path is this run's folder.
-    fn is_in(&self, path: &str) -> bool {
+    fn appears_in(&self, path: &str) -> bool {
         path.split('/').any(|part| part == format!("chaos-{}", self.0))
     }
 
@@ -68,66 +68,71 @@ impl Tag {
 
 /// Sweeps when it goes, also in a panic.
 #[derive(Debug)]
-pub(crate) struct Sweeper(pub Tag);
+pub(crate) struct CleanupGuard(pub RunTag);
 
-impl Drop for Sweeper {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
-        for trouble in sweep(&self.0) {
-            eprintln!("clean-up: {trouble}");
+        for error in clean_up(&self.0) {
+            eprintln!("clean-up: {error}");
         }
     }
 }
 
 /// Sweeps after runs whose process is gone; gives their tags.
-pub fn stale() -> BTreeSet<Tag> {
-    let folder = |line: &str| line.split('/').find_map(|part| part.strip_prefix("chaos-").and_then(Tag::of));
-    let mut tags: BTreeSet<Tag> = names().iter().filter_map(|name| Tag::of(name)).collect();
-    tags.extend(cgroup::all().iter().filter_map(|path| Tag::of(path.file_name()?.to_str()?)));
-    tags.extend(mounts().iter().filter_map(|mount| folder(mount)));
-    tags.extend(processes().into_iter().filter_map(|(_, line)| folder(&line)));
+pub fn clean_up_stale_runs() -> BTreeSet<RunTag> {
+    let tag_in_path =
+        |line: &str| line.split('/').find_map(|part| part.strip_prefix("chaos-").and_then(RunTag::parse));
+    let mut tags: BTreeSet<RunTag> =
+        namespace_and_device_names().iter().filter_map(|name| RunTag::parse(name)).collect();
+    tags.extend(cgroup::list_all().iter().filter_map(|path| RunTag::parse(path.file_name()?.to_str()?)));
+    tags.extend(mounts().iter().filter_map(|mount| tag_in_path(mount)));
+    tags.extend(processes().into_iter().filter_map(|(_, line)| tag_in_path(&line)));
     tags.retain(|tag| !tag.is_alive());
-    for trouble in tags.iter().flat_map(sweep) {
-        eprintln!("clean-up: {trouble}");
+    for error in tags.iter().flat_map(clean_up) {
+        eprintln!("clean-up: {error}");
     }
     tags
 }
 
 /// Removes everything that carries the tag; gives what could not be removed.
-fn sweep(tag: &Tag) -> Vec<String> {
-    let mut troubles = Vec::new();
-    kill(tag);
-    for mount in mounts().into_iter().filter(|mount| tag.is_in(mount)) {
-        let unmounted = run_now(&["umount", &mount]).or_else(|_| run_now(&["umount", "-l", &mount]));
-        troubles.extend(unmounted.err().map(|error| format!("{error:#}")));
+fn clean_up(tag: &RunTag) -> Vec<String> {
+    let mut errors = Vec::new();
+    kill_processes(tag);
+    for mount in mounts().into_iter().filter(|mount| tag.appears_in(mount)) {
+        let unmounted =
+            run_blocking(&["umount", &mount]).or_else(|_| run_blocking(&["umount", "-l", &mount]));
+        errors.extend(unmounted.err().map(|error| format!("{error:#}")));
     }
-    for name in names().into_iter().filter(|name| Tag::of(name).as_ref() == Some(tag)) {
-        troubles.extend(remove(&name).err().map(|error| format!("{error:#}")));
+    for name in
+        namespace_and_device_names().into_iter().filter(|name| RunTag::parse(name).as_ref() == Some(tag))
+    {
+        errors.extend(remove_namespace_or_device(&name).err().map(|error| format!("{error:#}")));
     }
-    for path in cgroup::all() {
+    for path in cgroup::list_all() {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if Tag::of(name).as_ref() == Some(tag) {
-            troubles.extend(gone(&path).err().map(|error| format!("{}: {error}", path.display())));
+        if RunTag::parse(name).as_ref() == Some(tag) {
+            errors.extend(remove_cgroup(&path).err().map(|error| format!("{}: {error}", path.display())));
         }
     }
-    troubles
+    errors
 }
 
 /// A cgroup can be removed once the kernel has buried its processes.
-fn gone(path: &Path) -> std::io::Result<()> {
-    let mut tried = fs::remove_dir(path);
+fn remove_cgroup(path: &Path) -> std::io::Result<()> {
+    let mut result = fs::remove_dir(path);
     for _ in 0..100 {
-        if tried.is_ok() {
+        if result.is_ok() {
             break;
         }
         std::thread::sleep(Duration::from_millis(20));
-        tried = fs::remove_dir(path);
+        result = fs::remove_dir(path);
     }
-    tried
+    result
 }
 
-fn kill(tag: &Tag) {
+fn kill_processes(tag: &RunTag) {
     for (pid, line) in processes() {
-        if tag.is_in(&line)
+        if tag.appears_in(&line)
             && let Some(pid) = Pid::from_raw(pid)
         {
             // It may have ended by itself.
@@ -135,7 +140,7 @@ fn kill(tag: &Tag) {
         }
     }
     for _ in 0..250 {
-        if !processes().iter().any(|(_, line)| tag.is_in(line)) {
+        if !processes().iter().any(|(_, line)| tag.appears_in(line)) {
             break;
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -143,24 +148,24 @@ fn kill(tag: &Tag) {
 }
 
 /// Namespaces and devices.
-fn names() -> Vec<String> {
-    let spaces = fs::read_dir("/run/netns").into_iter().flatten().flatten();
+fn namespace_and_device_names() -> Vec<String> {
+    let namespaces = fs::read_dir("/run/netns").into_iter().flatten().flatten();
     let devices = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
-    spaces.chain(devices).filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    namespaces.chain(devices).filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
-fn remove(name: &str) -> anyhow::Result<String> {
+fn remove_namespace_or_device(name: &str) -> anyhow::Result<String> {
     if Path::new("/run/netns").join(name).exists() {
-        return run_now(&["ip", "netns", "del", name]);
+        return run_blocking(&["ip", "netns", "del", name]);
     }
     // One end of a pair goes with the other.
     if !Path::new("/sys/class/net").join(name).exists() {
         return Ok(String::new());
     }
     // It may still be going with its namespace; then it is gone by now.
-    run_now(&["ip", "link", "del", name]).or_else(|error| {
-        let gone = !Path::new("/sys/class/net").join(name).exists();
-        if gone { Ok(String::new()) } else { Err(error) }
+    run_blocking(&["ip", "link", "del", name]).or_else(|error| {
+        let is_gone = !Path::new("/sys/class/net").join(name).exists();
+        if is_gone { Ok(String::new()) } else { Err(error) }
     })
 }
 
@@ -180,10 +185,10 @@ fn processes() -> Vec<(i32, String)> {
             continue;
         };
         let line = fs::read(entry.path().join("cmdline")).unwrap_or_default();
-        let words: Vec<_> = line.split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
-        let ours = words.get(1).is_some_and(|word| word == "node") || words[0].ends_with("strace");
-        if ours && pid != std::process::id().cast_signed() {
-            found.push((pid, words.join(" ").replace(' ', "/")));
+        let args: Vec<_> = line.split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
+        let is_ours = args.get(1).is_some_and(|arg| arg == "node") || args[0].ends_with("strace");
+        if is_ours && pid != std::process::id().cast_signed() {
+            found.push((pid, args.join(" ").replace(' ', "/")));
         }
     }
     found
@@ -194,21 +199,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tag_is_found_in_what_carries_it() {
-        let tag = Tag("flc12".to_owned());
-        assert_eq!(Tag::of("flc12n3"), Some(tag.clone()));
-        assert_ne!(Tag::of("flc123n3"), Some(tag.clone()));
-        assert_eq!(Tag::of("eth0"), None);
-        assert_eq!(Tag::of("flcx"), None);
-        assert!(tag.is_in("/tmp/chaos-flc12/node-1/disk"));
-        assert!(!tag.is_in("/tmp/chaos-flc123/node-1/disk"));
+    fn tag_is_parsed_from_names_and_paths() {
+        let tag = RunTag("flc12".to_owned());
+        assert_eq!(RunTag::parse("flc12n3"), Some(tag.clone()));
+        assert_ne!(RunTag::parse("flc123n3"), Some(tag.clone()));
+        assert_eq!(RunTag::parse("eth0"), None);
+        assert_eq!(RunTag::parse("flcx"), None);
+        assert!(tag.appears_in("/tmp/chaos-flc12/node-1/disk"));
+        assert!(!tag.appears_in("/tmp/chaos-flc123/node-1/disk"));
     }
 
     #[test]
-    fn a_tag_lives_as_long_as_its_process() {
+    fn tag_is_alive_until_its_process_dies() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("sleep is everywhere");
-        let tag = Tag(format!("{PREFIX}{}", child.id()));
-        assert!(Tag::mine().is_alive() && tag.is_alive());
+        let tag = RunTag(format!("{PREFIX}{}", child.id()));
+        assert!(RunTag::current().is_alive() && tag.is_alive());
         child.kill().expect("it runs");
         // Dead and not buried.
         let dead = (0..500).any(|_| {

@@ -13,7 +13,7 @@ const SHUTDOWN: Opcode = opcode::read::<u32>(b'X', 125);
 const NO_LOG_FLUSH: u32 = 2;
 
 /// Cuts the file system at this path off its disk. Nothing more is written to it until it is unmounted and mounted again.
-pub(crate) fn cut(mount: &Path) -> Result<()> {
+pub(crate) fn cut_power(mount: &Path) -> Result<()> {
     let root = File::open(mount).with_context(|| format!("cannot open {}", mount.display()))?;
     // SAFETY: the kernel reads one u32 through the pointer, which lives for the call; it needs CAP_SYS_ADMIN and touches
     // nothing but the file system that `root` lies on.

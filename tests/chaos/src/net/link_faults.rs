@@ -10,14 +10,14 @@ use tokio::sync::watch;
 
 /// How one directed link is.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Mood {
+pub(crate) enum LinkFault {
     /// Bytes pass at once.
     #[default]
-    Clear,
+    Healthy,
     /// Each piece waits so long, and never overtakes the one before it on the same connection; connections overtake each other.
-    Late(Range<Duration>),
+    Delayed(Range<Duration>),
     /// Bytes wait until the mood changes. New connections are taken and stay silent.
-    Held,
+    Stalled,
     /// Connections are reset, new ones too.
     Reset,
     /// The far end has gone, and this one is not told: what is sent vanishes.
@@ -27,20 +27,20 @@ pub(crate) enum Mood {
 /// One directed link.
 #[derive(Debug)]
 pub(crate) struct Link {
-    mood: watch::Sender<Mood>,
+    fault: watch::Sender<LinkFault>,
     /// How many pieces or connections a mood other than clear has touched.
-    touched: AtomicU64,
+    hits: AtomicU64,
 }
 
 impl Link {
     /// A view of its mood.
-    pub fn mood(&self) -> watch::Receiver<Mood> {
-        self.mood.subscribe()
+    pub fn fault(&self) -> watch::Receiver<LinkFault> {
+        self.fault.subscribe()
     }
 
     /// Notes that the mood acted on something.
-    pub fn touch(&self) {
-        self.touched.fetch_add(1, Ordering::Relaxed);
+    pub fn record_hit(&self) {
+        self.hits.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -54,19 +54,20 @@ impl Links {
     /// The link from one to the other.
     pub fn link(&self, from: u64, to: u64) -> Arc<Link> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = || Arc::new(Link { mood: watch::Sender::new(Mood::Clear), touched: AtomicU64::new(0) });
+        let new =
+            || Arc::new(Link { fault: watch::Sender::new(LinkFault::Healthy), hits: AtomicU64::new(0) });
         links.entry((from, to)).or_insert_with(new).clone()
     }
 
     /// Puts these links into a mood.
-    pub fn set(&self, which: &[(u64, u64)], mood: &Mood) {
-        for (from, to) in which {
-            self.link(*from, *to).mood.send_replace(mood.clone());
+    pub fn set(&self, links: &[(u64, u64)], fault: &LinkFault) {
+        for (from, to) in links {
+            self.link(*from, *to).fault.send_replace(fault.clone());
         }
     }
 
     /// How much these links' moods have acted on, since the run began.
-    pub fn touched(&self, which: &[(u64, u64)]) -> u64 {
-        which.iter().map(|(from, to)| self.link(*from, *to).touched.load(Ordering::Relaxed)).sum()
+    pub fn hits(&self, links: &[(u64, u64)]) -> u64 {
+        links.iter().map(|(from, to)| self.link(*from, *to).hits.load(Ordering::Relaxed)).sum()
     }
 }

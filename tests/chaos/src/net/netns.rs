@@ -10,42 +10,42 @@ use anyhow::{Context, Result, anyhow};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::sync::oneshot;
 
-use crate::host::cleanup::Tag;
+use crate::host::cleanup::RunTag;
 use crate::host::command::run;
 
 /// What is done inside.
 type Job = Box<dyn FnOnce() + Send>;
 
 /// How many jobs may wait for a namespace's thread: each is done in microseconds, and all clients may connect at once.
-const JOBS_MAX: usize = 1024;
+const QUEUED_JOBS_MAX: usize = 1024;
 
 /// The addresses of a run: another subnet for each, so that two may run at a time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Subnet {
-    second: u8,
-    third: u8,
+    second_octet: u8,
+    third_octet: u8,
 }
 
 impl Subnet {
     /// Of this process.
-    pub fn mine() -> Self {
+    pub fn for_this_process() -> Self {
         let pid = std::process::id();
         let byte = |number: u32| u8::try_from(number).unwrap_or(0);
-        Self { second: byte(200 + pid / 250 % 50), third: byte(pid % 250) }
+        Self { second_octet: byte(200 + pid / 250 % 50), third_octet: byte(pid % 250) }
     }
 
     /// A node's address.
     pub fn node(self, node: u64) -> Ipv4Addr {
-        Ipv4Addr::new(10, self.second, self.third, u8::try_from(node).unwrap_or(0))
+        Ipv4Addr::new(10, self.second_octet, self.third_octet, u8::try_from(node).unwrap_or(0))
     }
 
     /// Where clients come from: the bridge.
     pub fn clients(self) -> Ipv4Addr {
-        Ipv4Addr::new(10, self.second, self.third, 254)
+        Ipv4Addr::new(10, self.second_octet, self.third_octet, 254)
     }
 
     /// The node with this address, or clients.
-    pub fn who(self, address: Ipv4Addr) -> u64 {
+    pub fn node_at(self, address: Ipv4Addr) -> u64 {
         let [.., last] = address.octets();
         if last == 254 { super::CLIENTS } else { u64::from(last) }
     }
@@ -53,23 +53,24 @@ impl Subnet {
 
 /// A namespace with a thread inside that makes sockets there.
 #[derive(Clone, Debug)]
-pub(crate) struct Space {
+pub(crate) struct NetNamespace {
     name: String,
     jobs: mpsc::SyncSender<Job>,
 }
 
-impl Space {
+impl NetNamespace {
     /// Makes a node's namespace and joins it to the bridge.
-    pub async fn make(tag: &Tag, subnet: Subnet, node: u64) -> Result<Self> {
-        let name = tag.node(node);
-        let (outer, address) = (format!("{name}v"), format!("{}/24", subnet.node(node)));
+    pub async fn create(tag: &RunTag, subnet: Subnet, node: u64) -> Result<Self> {
+        let name = tag.node_name(node);
+        let (host_veth, address) = (format!("{name}v"), format!("{}/24", subnet.node(node)));
         run(&["ip", "netns", "add", &name]).await?;
-        run(&["ip", "link", "add", &outer, "type", "veth", "peer", "name", "eth0", "netns", &name]).await?;
-        run(&["ip", "link", "set", &outer, "master", &bridge(tag), "up"]).await?;
+        run(&["ip", "link", "add", &host_veth, "type", "veth", "peer", "name", "eth0", "netns", &name])
+            .await?;
+        run(&["ip", "link", "set", &host_veth, "master", &bridge_name(tag), "up"]).await?;
         run(&["ip", "-n", &name, "addr", "add", &address, "dev", "eth0"]).await?;
         run(&["ip", "-n", &name, "link", "set", "eth0", "up"]).await?;
         run(&["ip", "-n", &name, "link", "set", "lo", "up"]).await?;
-        let jobs = settle(&name)?;
+        let jobs = spawn_namespace_thread(&name)?;
         Ok(Self { name, jobs })
     }
 
@@ -79,34 +80,34 @@ impl Space {
     }
 
     /// Does something inside, such as making a socket, which then belongs there wherever it is used.
-    pub async fn inside<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-        let (sender, answer) = oneshot::channel();
+    pub async fn run_inside<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+        let (sender, receiver) = oneshot::channel();
         let job = Box::new(move || drop(sender.send(job())));
         self.jobs
             .try_send(job)
             .map_err(|_| anyhow!("the thread in namespace {} is busy or gone", self.name))?;
-        answer.await.with_context(|| format!("a job in namespace {} was dropped", self.name))
+        receiver.await.with_context(|| format!("a job in namespace {} was dropped", self.name))
     }
 }
 
 /// Makes the bridge that joins all namespaces; clients sit on it.
-pub(crate) async fn make_bridge(tag: &Tag, subnet: Subnet) -> Result<()> {
-    let name = bridge(tag);
+pub(crate) async fn create_bridge(tag: &RunTag, subnet: Subnet) -> Result<()> {
+    let name = bridge_name(tag);
     run(&["ip", "link", "add", &name, "type", "bridge"]).await?;
     run(&["ip", "addr", "add", &format!("{}/24", subnet.clients()), "dev", &name]).await?;
     run(&["ip", "link", "set", &name, "up"]).await.map(drop)
 }
 
-fn bridge(tag: &Tag) -> String {
-    format!("{}b", tag.text())
+fn bridge_name(tag: &RunTag) -> String {
+    format!("{}b", tag.as_str())
 }
 
 /// Starts a thread inside a namespace. It ends when nobody can give it jobs any more.
-fn settle(name: &str) -> Result<mpsc::SyncSender<Job>> {
+fn spawn_namespace_thread(name: &str) -> Result<mpsc::SyncSender<Job>> {
     let path = PathBuf::from("/run/netns").join(name);
     let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
-    let (sender, jobs) = mpsc::sync_channel::<Job>(JOBS_MAX);
-    let (entered, answer) = mpsc::sync_channel(1);
+    let (sender, jobs) = mpsc::sync_channel::<Job>(QUEUED_JOBS_MAX);
+    let (entered, receiver) = mpsc::sync_channel(1);
     let work = move || {
         let moved = move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network));
         if entered.send(moved).is_ok() && moved.is_ok() {
@@ -114,6 +115,6 @@ fn settle(name: &str) -> Result<mpsc::SyncSender<Job>> {
         }
     };
     std::thread::Builder::new().name(name.to_owned()).spawn(work).context("cannot start a thread")?;
-    answer.recv().context("a thread ended")?.with_context(|| format!("cannot enter namespace {name}"))?;
+    receiver.recv().context("a thread ended")?.with_context(|| format!("cannot enter namespace {name}"))?;
     Ok(sender)
 }

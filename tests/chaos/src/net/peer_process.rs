@@ -8,22 +8,22 @@ use super::CLIENTS;
 
 /// How often the kernel's table is read for one socket: a read that goes over several pages can miss a row while others
 /// go away.
-const READS: usize = 3;
+const READ_ATTEMPTS: usize = 3;
 
-/// The node at the far end (`peer`) of a connection that was taken at `here`; clients, if none of these processes holds
+/// The node at the far end (`peer`) of a connection that was taken at `local_addr`; clients, if none of these processes holds
 /// it.
-pub(crate) fn by_socket(peer: SocketAddr, here: SocketAddr, nodes: &[(u64, u32)]) -> u64 {
-    let (SocketAddr::V4(peer), SocketAddr::V4(here)) = (peer, here) else { return CLIENTS };
-    let read = || inode(&fs::read_to_string("/proc/net/tcp").unwrap_or_default(), peer, here);
-    let Some(inode) = (0..READS).find_map(|_| read()) else { return CLIENTS };
-    let wanted = format!("socket:[{inode}]");
-    let holds = |pid: u32| {
+pub(crate) fn node_owning_socket(peer: SocketAddr, local_addr: SocketAddr, nodes: &[(u64, u32)]) -> u64 {
+    let (SocketAddr::V4(peer), SocketAddr::V4(local_addr)) = (peer, local_addr) else { return CLIENTS };
+    let read = || inode(&fs::read_to_string("/proc/net/tcp").unwrap_or_default(), peer, local_addr);
+    let Some(inode) = (0..READ_ATTEMPTS).find_map(|_| read()) else { return CLIENTS };
+    let expected = format!("socket:[{inode}]");
+    let owns_socket = |pid: u32| {
         let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         files
             .filter_map(|file| fs::read_link(file.path()).ok())
-            .any(|link| link.as_os_str() == wanted.as_str())
+            .any(|link| link.as_os_str() == expected.as_str())
     };
-    nodes.iter().find(|(_, pid)| holds(*pid)).map_or(CLIENTS, |(node, _)| *node)
+    nodes.iter().find(|(_, pid)| owns_socket(*pid)).map_or(CLIENTS, |(node, _)| *node)
 }
 
 /// The socket with these two ends, in the kernel's table. One end is not enough: a port serves several connections
@@ -42,18 +42,18 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     #[test]
-    fn the_holder_of_a_socket_is_found() {
+    fn finds_process_that_owns_socket() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let here = listener.local_addr().expect("bound");
-        let stream = TcpStream::connect(here).expect("a connection");
+        let local_addr = listener.local_addr().expect("bound");
+        let stream = TcpStream::connect(local_addr).expect("a connection");
         let peer = stream.local_addr().expect("connected");
-        assert_eq!(by_socket(peer, here, &[(7, std::process::id())]), 7);
-        assert_eq!(by_socket(peer, here, &[(7, 1)]), CLIENTS);
-        assert_eq!(by_socket(peer, here, &[]), CLIENTS);
+        assert_eq!(node_owning_socket(peer, local_addr, &[(7, std::process::id())]), 7);
+        assert_eq!(node_owning_socket(peer, local_addr, &[(7, 1)]), CLIENTS);
+        assert_eq!(node_owning_socket(peer, local_addr, &[]), CLIENTS);
     }
 
     #[test]
-    fn another_connection_from_the_same_port_is_not_taken_for_it() {
+    fn socket_lookup_matches_both_endpoints() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
             0: 0100007F:9C40 0100007F:1F91 06 00000000:00000000 03:00001763 00000000     0        0 0 3 0000000000000000\n\
             1: 0100007F:9C40 0100007F:1F90 01 00000000:00000000 00:00000000 00000000     0        0 4711 1 0000000000000000\n";

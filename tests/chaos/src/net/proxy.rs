@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::link_faults::{Links, Mood};
-use super::pump::{Ends, carry};
-use super::topology::{Ground, Place};
+use super::link_faults::{LinkFault, Links};
+use super::pump::{LinkPair, relay};
+use super::topology::{Network, NodeAddresses};
 
 /// Before this node.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     pub node: u64,
-    pub place: Place,
-    pub ground: Ground,
+    pub addresses: NodeAddresses,
+    pub network: Network,
     pub links: Links,
 }
 
@@ -24,7 +24,7 @@ impl Proxy {
     pub async fn run(self, listener: TcpListener) {
         let mut connections = JoinSet::new();
         let proxy = std::sync::Arc::new(self);
-        let numbers = AtomicU64::new(0);
+        let connection_count = AtomicU64::new(0);
         loop {
             while connections.try_join_next().is_some() {}
             // Out of files for a moment, say: those who connect try again.
@@ -32,42 +32,47 @@ impl Proxy {
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
                 continue;
             };
-            let seed = proxy.node << 32 | numbers.fetch_add(1, Ordering::Relaxed);
+            let seed = proxy.node << 32 | connection_count.fetch_add(1, Ordering::Relaxed);
             connections.spawn(proxy.clone().serve(stream, peer, seed));
         }
     }
 
-    async fn serve(self: std::sync::Arc<Self>, near: TcpStream, peer: SocketAddr, seed: u64) {
+    async fn serve(self: std::sync::Arc<Self>, downstream: TcpStream, peer: SocketAddr, seed: u64) {
         // No address: the connection is gone already.
-        let Ok(here) = near.local_addr() else { return };
-        let from = self.ground.who(peer, here);
-        let ends = Ends { there: self.links.link(from, self.node), back: self.links.link(self.node, from) };
-        let mut mood = ends.there.mood();
-        let now = mood.borrow_and_update().clone();
-        match now {
-            Mood::Reset => {
-                ends.there.touch();
-                reset(near);
+        let Ok(local_addr) = downstream.local_addr() else { return };
+        let from = self.network.identify_peer(peer, local_addr);
+        let links =
+            LinkPair { forward: self.links.link(from, self.node), reverse: self.links.link(self.node, from) };
+        let mut fault = links.forward.fault();
+        let current = fault.borrow_and_update().clone();
+        match current {
+            LinkFault::Reset => {
+                links.forward.record_hit();
+                reset(downstream);
                 return;
             }
             // Taken, and silent until it changes.
-            Mood::Held | Mood::HalfOpen => {
-                ends.there.touch();
-                if mood.wait_for(|mood| !matches!(mood, Mood::Held | Mood::HalfOpen)).await.is_err() {
+            LinkFault::Stalled | LinkFault::HalfOpen => {
+                links.forward.record_hit();
+                if fault
+                    .wait_for(|fault| !matches!(fault, LinkFault::Stalled | LinkFault::HalfOpen))
+                    .await
+                    .is_err()
+                {
                     return;
                 }
             }
-            Mood::Clear | Mood::Late(_) => {}
+            LinkFault::Healthy | LinkFault::Delayed(_) => {}
         }
-        match self.ground.connect(self.node, self.place.listen).await {
-            Ok(far) => {
+        match self.network.connect(self.node, self.addresses.listen).await {
+            Ok(upstream) => {
                 // Small messages must not wait for more.
-                if near.set_nodelay(true).and(far.set_nodelay(true)).is_ok() {
-                    carry(near, far, &ends, seed).await;
+                if downstream.set_nodelay(true).and(upstream.set_nodelay(true)).is_ok() {
+                    relay(downstream, upstream, &links, seed).await;
                 }
             }
             // Nobody listens: so it is for who connects.
-            Err(_) => reset(near),
+            Err(_) => reset(downstream),
         }
     }
 }
@@ -90,10 +95,10 @@ mod tests {
     use super::*;
 
     const NODE: u64 = 3;
-    const FORTH: [(u64, u64); 1] = [(CLIENTS, NODE)];
-    const BACK: [(u64, u64); 1] = [(NODE, CLIENTS)];
-    const SOON: Duration = Duration::from_secs(10);
-    const A_WHILE: Duration = Duration::from_millis(200);
+    const TO_NODE: [(u64, u64); 1] = [(CLIENTS, NODE)];
+    const FROM_NODE: [(u64, u64); 1] = [(NODE, CLIENTS)];
+    const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+    const NO_REPLY_WAIT: Duration = Duration::from_millis(200);
 
     /// Gives back what it gets.
     async fn echo(listener: TcpListener) {
@@ -107,79 +112,81 @@ mod tests {
 
     /// A proxy before an echo; its links, and where it is.
     async fn start() -> (Links, SocketAddr, JoinSet<()>) {
-        let (ground, links, mut tasks) = (Ground::loopback(), Links::default(), JoinSet::new());
-        let (place, listener) = ground.settle(NODE).await.expect("free ports");
-        tasks.spawn(echo(TcpListener::bind(place.listen).await.expect("a free port")));
-        let address = place.proxy;
-        tasks.spawn(Proxy { node: NODE, place, ground, links: links.clone() }.run(listener));
+        let (network, links, mut tasks) = (Network::loopback(), Links::default(), JoinSet::new());
+        let (addresses, listener) = network.bind_proxy(NODE).await.expect("free ports");
+        tasks.spawn(echo(TcpListener::bind(addresses.listen).await.expect("a free port")));
+        let address = addresses.proxy;
+        tasks.spawn(Proxy { node: NODE, addresses, network, links: links.clone() }.run(listener));
         (links, address, tasks)
     }
 
-    async fn says(stream: &mut TcpStream, text: &[u8]) -> std::io::Result<Vec<u8>> {
+    async fn round_trip(stream: &mut TcpStream, text: &[u8]) -> std::io::Result<Vec<u8>> {
         stream.write_all(text).await?;
-        let mut heard = vec![0; text.len()];
-        stream.read_exact(&mut heard).await?;
-        Ok(heard)
+        let mut reply = vec![0; text.len()];
+        stream.read_exact(&mut reply).await?;
+        Ok(reply)
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn bytes_pass_and_late_ones_keep_their_order() {
+    async fn delayed_bytes_arrive_in_order() {
         let (links, address, _tasks) = start().await;
         let mut stream = TcpStream::connect(address).await.expect("the proxy listens");
-        assert_eq!(says(&mut stream, b"hello").await.expect("it passes"), b"hello");
-        assert_eq!(links.touched(&FORTH), 0);
-        links.set(&FORTH, &Mood::Late(Duration::ZERO..Duration::from_millis(20)));
+        assert_eq!(round_trip(&mut stream, b"hello").await.expect("it passes"), b"hello");
+        assert_eq!(links.hits(&TO_NODE), 0);
+        links.set(&TO_NODE, &LinkFault::Delayed(Duration::ZERO..Duration::from_millis(20)));
         for at in 0..30_u8 {
-            assert_eq!(says(&mut stream, &[at; 100]).await.expect("it passes late"), [at; 100]);
+            assert_eq!(round_trip(&mut stream, &[at; 100]).await.expect("it passes late"), [at; 100]);
         }
-        assert!(links.touched(&FORTH) > 10 && links.touched(&BACK) == 0);
+        assert!(links.hits(&TO_NODE) > 10 && links.hits(&FROM_NODE) == 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_is_held_passes_afterwards() {
+    async fn stalled_bytes_arrive_after_healing() {
         let (links, address, _tasks) = start().await;
         let mut stream = TcpStream::connect(address).await.expect("the proxy listens");
-        assert!(says(&mut stream, b"before").await.is_ok());
-        links.set(&BACK, &Mood::Held);
-        let mut asking = Box::pin(says(&mut stream, b"while"));
-        assert!(timeout(A_WHILE, &mut asking).await.is_err(), "it must not come back yet");
-        assert_eq!(links.touched(&FORTH), 0, "one direction only");
-        links.set(&BACK, &Mood::Clear);
-        assert_eq!(timeout(SOON, asking).await.expect("in time").expect("whole"), b"while");
-        assert_eq!(links.touched(&BACK), 1);
+        assert!(round_trip(&mut stream, b"before").await.is_ok());
+        links.set(&FROM_NODE, &LinkFault::Stalled);
+        let mut request = Box::pin(round_trip(&mut stream, b"while"));
+        assert!(timeout(NO_REPLY_WAIT, &mut request).await.is_err(), "it must not come back yet");
+        assert_eq!(links.hits(&TO_NODE), 0, "one direction only");
+        links.set(&FROM_NODE, &LinkFault::Healthy);
+        assert_eq!(timeout(REPLY_TIMEOUT, request).await.expect("in time").expect("whole"), b"while");
+        assert_eq!(links.hits(&FROM_NODE), 1);
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn connections_are_reset_old_and_new() {
+    async fn reset_affects_existing_and_new_connections() {
         let (links, address, _tasks) = start().await;
         let mut old = TcpStream::connect(address).await.expect("the proxy listens");
-        assert!(says(&mut old, b"before").await.is_ok());
-        links.set(&FORTH, &Mood::Reset);
-        let heard = timeout(SOON, old.read(&mut [0; 8])).await.expect("at once");
-        assert_eq!(heard.expect_err("reset").kind(), std::io::ErrorKind::ConnectionReset);
+        assert!(round_trip(&mut old, b"before").await.is_ok());
+        links.set(&TO_NODE, &LinkFault::Reset);
+        let reply = timeout(REPLY_TIMEOUT, old.read(&mut [0; 8])).await.expect("at once");
+        assert_eq!(reply.expect_err("reset").kind(), std::io::ErrorKind::ConnectionReset);
         // The kernel takes it; the reset may be there before this task looks.
         match TcpStream::connect(address).await {
-            Ok(mut new) => assert!(timeout(SOON, says(&mut new, b"while")).await.expect("at once").is_err()),
+            Ok(mut new) => assert!(
+                timeout(REPLY_TIMEOUT, round_trip(&mut new, b"while")).await.expect("at once").is_err()
+            ),
             Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset),
         }
-        links.set(&FORTH, &Mood::Clear);
+        links.set(&TO_NODE, &LinkFault::Healthy);
         let mut later = TcpStream::connect(address).await.expect("the proxy listens");
-        assert!(says(&mut later, b"after").await.is_ok());
+        assert!(round_trip(&mut later, b"after").await.is_ok());
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_half_open_connection_never_answers_again() {
+    async fn half_open_connection_never_recovers() {
         let (links, address, _tasks) = start().await;
         let mut stream = TcpStream::connect(address).await.expect("the proxy listens");
-        assert!(says(&mut stream, b"before").await.is_ok());
-        links.set(&FORTH, &Mood::HalfOpen);
-        assert!(timeout(A_WHILE, says(&mut stream, b"while")).await.is_err(), "it vanishes");
-        links.set(&FORTH, &Mood::Clear);
+        assert!(round_trip(&mut stream, b"before").await.is_ok());
+        links.set(&TO_NODE, &LinkFault::HalfOpen);
+        assert!(timeout(NO_REPLY_WAIT, round_trip(&mut stream, b"while")).await.is_err(), "it vanishes");
+        links.set(&TO_NODE, &LinkFault::Healthy);
         assert!(
-            timeout(A_WHILE, says(&mut stream, b"after")).await.is_err(),
+            timeout(NO_REPLY_WAIT, round_trip(&mut stream, b"after")).await.is_err(),
             "also afterwards: bytes are missing"
         );
         let mut new = TcpStream::connect(address).await.expect("the proxy listens");
-        assert!(says(&mut new, b"new").await.is_ok());
+        assert!(round_trip(&mut new, b"new").await.is_ok());
     }
 }

@@ -11,47 +11,49 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::link_faults::{Link, Mood};
+use super::link_faults::{Link, LinkFault};
 
 /// The most bytes that travel as one piece.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// How many pieces of one direction may wait: what does not fit stays with the sender, as in a full pipe.
-const PIECES_MAX: usize = 256;
+const QUEUED_CHUNKS_MAX: usize = 256;
 
 /// The two directions of a connection.
-pub(crate) struct Ends {
+pub(crate) struct LinkPair {
     /// From who connected to who was connected to.
-    pub there: Arc<Link>,
+    pub forward: Arc<Link>,
     /// The other way.
-    pub back: Arc<Link>,
+    pub reverse: Arc<Link>,
 }
 
 /// Carries bytes both ways until one end closes, a link resets, or the far end goes without a word.
-pub(crate) async fn carry(mut near: TcpStream, mut far: TcpStream, ends: &Ends, seed: u64) {
-    let cut = CancellationToken::new();
-    let (mut forth, mut home) = (ends.there.mood(), ends.back.mood());
-    let there = Pump { link: ends.there.clone(), cut: cut.clone(), rng: Rng::new(seed).fork("pump", 1) };
-    let back = Pump { link: ends.back.clone(), cut: cut.clone(), rng: Rng::new(seed).fork("pump", 2) };
-    let reset = {
-        let (from_near, to_near) = near.split();
-        let (from_far, to_far) = far.split();
+pub(crate) async fn relay(mut downstream: TcpStream, mut upstream: TcpStream, links: &LinkPair, seed: u64) {
+    let closed = CancellationToken::new();
+    let (mut forward_fault, mut reverse_fault) = (links.forward.fault(), links.reverse.fault());
+    let forward =
+        Pump { link: links.forward.clone(), closed: closed.clone(), rng: Rng::new(seed).fork("pump", 1) };
+    let reverse =
+        Pump { link: links.reverse.clone(), closed: closed.clone(), rng: Rng::new(seed).fork("pump", 2) };
+    let was_reset = {
+        let (downstream_read, downstream_write) = downstream.split();
+        let (upstream_read, upstream_write) = upstream.split();
         tokio::select! {
-            () = cut.cancelled() => false,
-            () = async { tokio::join!(there.run(from_near, to_far), back.run(from_far, to_near)); } => false,
-            () = reset(&mut forth) => true,
-            () = reset(&mut home) => true,
+            () = closed.cancelled() => false,
+            () = async { tokio::join!(forward.run(downstream_read, upstream_write), reverse.run(upstream_read, downstream_write)); } => false,
+            () = wait_for_reset(&mut forward_fault) => true,
+            () = wait_for_reset(&mut reverse_fault) => true,
         }
     };
-    if reset {
-        ends.there.touch();
+    if was_reset {
+        links.forward.record_hit();
         // Should that fail, both connections merely end.
-        drop(near.set_zero_linger().and(far.set_zero_linger()));
+        drop(downstream.set_zero_linger().and(upstream.set_zero_linger()));
     }
 }
 
 /// Waits until the link resets its connections.
-async fn reset(mood: &mut watch::Receiver<Mood>) {
-    if mood.wait_for(|mood| matches!(mood, Mood::Reset)).await.is_err() {
+async fn wait_for_reset(fault: &mut watch::Receiver<LinkFault>) {
+    if fault.wait_for(|fault| matches!(fault, LinkFault::Reset)).await.is_err() {
         // Nobody sets moods any more: the run is over.
         std::future::pending().await
     }
@@ -60,50 +62,50 @@ async fn reset(mood: &mut watch::Receiver<Mood>) {
 /// One direction of a connection.
 struct Pump {
     link: Arc<Link>,
-    cut: CancellationToken,
+    closed: CancellationToken,
     rng: Rng,
 }
 
-struct Piece {
+struct DelayedChunk {
     due: Instant,
     bytes: Vec<u8>,
 }
 
 impl Pump {
     async fn run(self, from: ReadHalf<'_>, to: WriteHalf<'_>) {
-        let (sender, receiver) = mpsc::channel(PIECES_MAX);
-        let Self { link, cut, rng } = self;
-        tokio::join!(read(from, sender, &link, &cut, rng), write(to, receiver, &link, &cut));
+        let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        let Self { link, closed, rng } = self;
+        tokio::join!(read(from, sender, &link, &closed, rng), write(to, receiver, &link, &closed));
     }
 }
 
 async fn read(
     mut from: ReadHalf<'_>,
-    sender: mpsc::Sender<Piece>,
+    sender: mpsc::Sender<DelayedChunk>,
     link: &Link,
-    cut: &CancellationToken,
+    closed: &CancellationToken,
     rng: Rng,
 ) {
-    let mut mood = link.mood();
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut fault = link.fault();
+    let mut buffer = vec![0; CHUNK_BYTES_MAX];
     loop {
         let length = match from.read(&mut buffer).await {
             Ok(length) if length > 0 => length,
             _ => {
                 // An end here is an end there, unless it is one that nobody is told of.
-                drop(mood.wait_for(|mood| !matches!(mood, Mood::HalfOpen)).await);
-                return cut.cancel();
+                drop(fault.wait_for(|fault| !matches!(fault, LinkFault::HalfOpen)).await);
+                return closed.cancel();
             }
         };
-        let delay = match &*mood.borrow() {
-            Mood::Late(range) => rng.duration(range.clone()),
+        let delay = match &*fault.borrow() {
+            LinkFault::Delayed(range) => rng.duration(range.clone()),
             _ => Duration::ZERO,
         };
         if !delay.is_zero() {
-            link.touch();
+            link.record_hit();
         }
-        let piece = Piece { due: Instant::now() + delay, bytes: buffer[..length].to_vec() };
-        if sender.send(piece).await.is_err() {
+        let chunk = DelayedChunk { due: Instant::now() + delay, bytes: buffer[..length].to_vec() };
+        if sender.send(chunk).await.is_err() {
             return;
         }
     }
@@ -111,29 +113,29 @@ async fn read(
 
 async fn write(
     mut to: WriteHalf<'_>,
-    mut receiver: mpsc::Receiver<Piece>,
+    mut receiver: mpsc::Receiver<DelayedChunk>,
     link: &Link,
-    cut: &CancellationToken,
+    closed: &CancellationToken,
 ) {
-    let mut mood = link.mood();
+    let mut fault = link.fault();
     // A connection that has lost bytes never carries any again.
     let mut lost = false;
-    while let Some(piece) = receiver.recv().await {
-        sleep_until(piece.due).await;
-        if matches!(*mood.borrow(), Mood::Held) {
-            link.touch();
-            if mood.wait_for(|mood| !matches!(mood, Mood::Held)).await.is_err() {
+    while let Some(chunk) = receiver.recv().await {
+        sleep_until(chunk.due).await;
+        if matches!(*fault.borrow(), LinkFault::Stalled) {
+            link.record_hit();
+            if fault.wait_for(|fault| !matches!(fault, LinkFault::Stalled)).await.is_err() {
                 return;
             }
         }
-        lost |= matches!(*mood.borrow(), Mood::HalfOpen);
+        lost |= matches!(*fault.borrow(), LinkFault::HalfOpen);
         if lost {
             // The sender believes that it arrived.
-            link.touch();
+            link.record_hit();
             continue;
         }
-        if to.write_all(&piece.bytes).await.is_err() {
-            return cut.cancel();
+        if to.write_all(&chunk.bytes).await.is_err() {
+            return closed.cancel();
         }
     }
 }

@@ -12,23 +12,23 @@ use anyhow::{Context, Result, ensure};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::process::{Plan, Process};
-use super::resources::Held;
-use crate::host::disk::{Disk, text};
+use super::process::{NodeProcess, ProcessSpec};
+use super::resources::ResourceUsage;
+use crate::host::disk::{Disk, path_string};
 use crate::net::link_faults::Links;
 use crate::net::proxy::Proxy;
-use crate::net::topology::{Ground, Place};
+use crate::net::topology::{Network, NodeAddresses};
 
 /// How long a process may take to listen.
-const LISTEN_MAX: Duration = Duration::from_secs(60);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a fleet is made of.
 #[derive(Clone, Debug)]
-pub(crate) struct FleetPlan {
+pub(crate) struct NodeSetOptions {
     /// The program.
     pub binary: PathBuf,
     /// The run's folder.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// How many nodes; the first three run the controller.
     pub nodes: u64,
     /// How many shards the cluster has.
@@ -45,65 +45,71 @@ pub(crate) struct FleetPlan {
 #[derive(Debug)]
 pub(crate) struct Node {
     /// Where it serves.
-    pub place: Place,
+    pub addresses: NodeAddresses,
     /// Its process.
-    pub process: Process,
+    pub process: NodeProcess,
     /// Its disk, if it has one of its own.
     pub disk: Option<Disk>,
 }
 
 /// All nodes, with the proxies before them.
 #[derive(Debug)]
-pub(crate) struct Fleet {
+pub(crate) struct NodeSet {
     nodes: BTreeMap<u64, Node>,
     /// Those that a fault has taken down: they may be down.
-    down: Mutex<BTreeSet<u64>>,
+    exit_allowed: Mutex<BTreeSet<u64>>,
     /// Variables in the environment of every node that starts from now on.
-    variables: Mutex<Variables>,
-    ground: Ground,
+    env_vars: Mutex<EnvVars>,
+    network: Network,
     links: Links,
     _proxies: JoinSet<()>,
 }
 
 /// Names and values.
-pub(crate) type Variables = Vec<(OsString, OsString)>;
+pub(crate) type EnvVars = Vec<(OsString, OsString)>;
 
 /// How many nodes run the controller.
 const CONTROLLERS: u64 = 3;
 
-impl Fleet {
+impl NodeSet {
     /// Makes and starts all nodes; gives them once they listen.
-    pub async fn start(plan: &FleetPlan, ground: Ground) -> Result<Self> {
+    pub async fn start(options: &NodeSetOptions, network: Network) -> Result<Self> {
         let links = Links::default();
         let mut proxies = JoinSet::new();
-        let mut places = BTreeMap::new();
-        for node in 1..=plan.nodes {
-            let (place, listener) = ground.settle(node).await?;
-            let proxy = Proxy { node, place: place.clone(), ground: ground.clone(), links: links.clone() };
+        let mut addresses = BTreeMap::new();
+        for node in 1..=options.nodes {
+            let (node_addresses, listener) = network.bind_proxy(node).await?;
+            let proxy = Proxy {
+                node,
+                addresses: node_addresses.clone(),
+                network: network.clone(),
+                links: links.clone(),
+            };
             proxies.spawn(proxy.run(listener));
-            places.insert(node, place);
+            addresses.insert(node, node_addresses);
         }
         let mut nodes = BTreeMap::new();
-        for node in 1..=plan.nodes {
-            nodes.insert(node, make(plan, node, &places, &ground).await?);
+        for node in 1..=options.nodes {
+            nodes.insert(node, create_node(options, node, &addresses, &network).await?);
         }
-        let fleet = Self {
+        let nodes = Self {
             nodes,
-            down: Mutex::default(),
-            variables: Mutex::default(),
-            ground,
+            exit_allowed: Mutex::default(),
+            env_vars: Mutex::default(),
+            network,
             links,
             _proxies: proxies,
         };
-        for node in fleet.ids() {
-            let birth = ["--bootstrap".to_owned(), "--shards".to_owned(), plan.shards.to_string()];
-            let birth = if node <= CONTROLLERS { &birth[..] } else { &[] };
-            fleet.start_with(node, birth, &[])?;
+        for node in nodes.ids() {
+            let bootstrap_args =
+                ["--bootstrap".to_owned(), "--shards".to_owned(), options.shards.to_string()];
+            let bootstrap_args = if node <= CONTROLLERS { &bootstrap_args[..] } else { &[] };
+            nodes.start_with(node, bootstrap_args, &[])?;
         }
-        for node in fleet.ids() {
-            fleet.listening(node).await?;
+        for node in nodes.ids() {
+            nodes.wait_until_listening(node).await?;
         }
-        Ok(fleet)
+        Ok(nodes)
     }
 
     /// Every node's id.
@@ -122,27 +128,27 @@ impl Fleet {
     }
 
     /// Where nodes live.
-    pub fn ground(&self) -> &Ground {
-        &self.ground
+    pub fn network(&self) -> &Network {
+        &self.network
     }
 
     /// Where clients reach the nodes.
     pub fn endpoints(&self) -> Vec<String> {
-        self.nodes.values().map(|node| node.place.proxy.to_string()).collect()
+        self.nodes.values().map(|node| node.addresses.proxy.to_string()).collect()
     }
 
     /// Where nodes are asked how they are: directly.
     pub fn addresses(&self) -> Vec<(u64, String)> {
-        self.nodes.iter().map(|(id, node)| (*id, node.place.listen.to_string())).collect()
+        self.nodes.iter().map(|(id, node)| (*id, node.addresses.listen.to_string())).collect()
     }
 
     /// Kills nodes at once; gives what shows it.
     pub fn kill(&self, nodes: &[u64]) -> Result<String> {
         let mut evidence = Vec::new();
         for node in nodes {
-            self.may_be_down(*node);
-            let died = self.node(*node)?.process.kill()?;
-            evidence.push(format!("node {node}: {died}"));
+            self.allow_exit(*node);
+            let kill_evidence = self.node(*node)?.process.kill()?;
+            evidence.push(format!("node {node}: {kill_evidence}"));
         }
         Ok(evidence.join(", "))
     }
@@ -153,65 +159,66 @@ impl Fleet {
     }
 
     /// The same with variables in its environment.
-    pub fn restart_with(&self, node: u64, variables: &[(OsString, OsString)]) -> Result<()> {
-        self.start_with(node, &[], variables)
+    pub fn restart_with(&self, node: u64, env_vars: &[(OsString, OsString)]) -> Result<()> {
+        self.start_with(node, &[], env_vars)
     }
 
-    fn start_with(&self, node: u64, more: &[String], variables: &[(OsString, OsString)]) -> Result<()> {
+    fn start_with(&self, node: u64, extra_args: &[String], env_vars: &[(OsString, OsString)]) -> Result<()> {
         let process = &self.node(node)?.process;
-        process.forget();
-        let mut all = self.variables.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        all.extend_from_slice(variables);
-        let pid = process.start(more, &all)?;
-        self.ground.note(node, pid);
+        process.clear_exited();
+        let mut all = self.env_vars.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        all.extend_from_slice(env_vars);
+        let pid = process.start(extra_args, &all)?;
+        self.network.record_pid(node, pid);
         self.lock().remove(&node);
         Ok(())
     }
 
     /// Sets what stands in the environment of every node that starts from now on.
-    pub fn set_variables(&self, variables: Variables) {
-        *self.variables.lock().unwrap_or_else(PoisonError::into_inner) = variables;
+    pub fn set_env_vars(&self, env_vars: EnvVars) {
+        *self.env_vars.lock().unwrap_or_else(PoisonError::into_inner) = env_vars;
     }
 
     /// From now until its next start, a node may end.
-    pub fn may_be_down(&self, node: u64) {
+    pub fn allow_exit(&self, node: u64) {
         self.lock().insert(node);
     }
 
     /// From now on, a node must not end by itself.
-    pub fn must_be_up(&self, node: u64) {
+    pub fn forbid_exit(&self, node: u64) {
         self.lock().remove(&node);
     }
 
     /// Nodes that have ended without a fault that takes them down, with how they ended.
-    pub fn fallen(&self) -> Vec<(u64, ExitStatus)> {
-        let down = self.lock().clone();
-        let mine = self.nodes.iter().filter(|(id, _)| !down.contains(id));
-        mine.filter_map(|(id, node)| Some((*id, node.process.ended()?))).collect()
+    pub fn unexpected_exits(&self) -> Vec<(u64, ExitStatus)> {
+        let exit_allowed = self.lock().clone();
+        let expected_up = self.nodes.iter().filter(|(id, _)| !exit_allowed.contains(id));
+        expected_up.filter_map(|(id, node)| Some((*id, node.process.exit_status()?))).collect()
     }
 
     /// Nodes that do not run.
-    pub fn down(&self) -> Vec<u64> {
+    pub fn stopped_nodes(&self) -> Vec<u64> {
         let down = self.nodes.iter().filter(|(_, node)| node.process.pid().is_none());
         down.map(|(id, _)| *id).collect()
     }
 
     /// What the process of each node that runs holds.
-    pub fn held(&self) -> Vec<(u64, Held)> {
-        let of = |(id, node): (&u64, &Node)| Some((*id, Held::by(node.process.pid()?)?));
-        self.nodes.iter().filter_map(of).collect()
+    pub fn resource_usage(&self) -> Vec<(u64, ResourceUsage)> {
+        let usage_of =
+            |(id, node): (&u64, &Node)| Some((*id, ResourceUsage::of_process(node.process.pid()?)?));
+        self.nodes.iter().filter_map(usage_of).collect()
     }
 
     /// Waits until a node listens; an error, with the end of its log, if it ends instead.
-    pub async fn listening(&self, node: u64) -> Result<()> {
-        let (until, this) = (Instant::now() + LISTEN_MAX, self.node(node)?);
-        while self.ground.connect(node, this.place.listen).await.is_err() {
-            let ended = this.process.pid().is_none();
-            ensure!(!ended, "node {node} ended instead of listening:\n{}", this.process.tail());
+    pub async fn wait_until_listening(&self, node: u64) -> Result<()> {
+        let (deadline, entry) = (Instant::now() + LISTEN_TIMEOUT, self.node(node)?);
+        while self.network.connect(node, entry.addresses.listen).await.is_err() {
+            let has_exited = entry.process.pid().is_none();
+            ensure!(!has_exited, "node {node} ended instead of listening:\n{}", entry.process.log_tail());
             ensure!(
-                Instant::now() < until,
-                "node {node} does not listen after {LISTEN_MAX:?}:\n{}",
-                this.process.tail()
+                Instant::now() < deadline,
+                "node {node} does not listen after {LISTEN_TIMEOUT:?}:\n{}",
+                entry.process.log_tail()
             );
             sleep(Duration::from_millis(20)).await;
         }
@@ -219,50 +226,56 @@ impl Fleet {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeSet<u64>> {
-        self.down.lock().unwrap_or_else(PoisonError::into_inner)
+        self.exit_allowed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-async fn make(plan: &FleetPlan, node: u64, places: &BTreeMap<u64, Place>, ground: &Ground) -> Result<Node> {
-    let folder = plan.folder.join(format!("node-{node}"));
-    fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    let disk = if plan.disks { Some(Disk::make(&folder).await?) } else { None };
-    let data = disk.as_ref().map_or(folder.as_path(), Disk::path).join("data");
-    write_settings(&folder, &plan.settings)?;
-    let process = Process::new(Plan {
+async fn create_node(
+    options: &NodeSetOptions,
+    node: u64,
+    addresses: &BTreeMap<u64, NodeAddresses>,
+    network: &Network,
+) -> Result<Node> {
+    let dir = options.dir.join(format!("node-{node}"));
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let disk = if options.disks { Some(Disk::create(&dir).await?) } else { None };
+    let data = disk.as_ref().map_or(dir.as_path(), Disk::path).join("data");
+    write_settings(&dir, &options.settings)?;
+    let process = NodeProcess::new(ProcessSpec {
         node,
-        binary: plan.binary.clone(),
-        arguments: arguments(plan, node, places, &folder, &data),
-        space: ground.space(node).map(|space| space.file()),
-        folder,
+        binary: options.binary.clone(),
+        arguments: arguments(options, node, addresses, &dir, &data),
+        netns: network.netns(node).map(|netns| netns.file()),
+        dir,
         data,
     });
-    Ok(Node { place: places[&node].clone(), process, disk })
+    Ok(Node { addresses: addresses[&node].clone(), process, disk })
 }
 
-fn write_settings(folder: &Path, settings: &[(String, String)]) -> Result<()> {
+fn write_settings(dir: &Path, settings: &[(String, String)]) -> Result<()> {
     let lines: String = settings.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
-    fs::write(folder.join("settings.toml"), format!("[settings]\n{lines}"))?;
+    fs::write(dir.join("settings.toml"), format!("[settings]\n{lines}"))?;
     Ok(())
 }
 
 fn arguments(
-    plan: &FleetPlan,
+    options: &NodeSetOptions,
     node: u64,
-    places: &BTreeMap<u64, Place>,
-    folder: &Path,
+    addresses: &BTreeMap<u64, NodeAddresses>,
+    dir: &Path,
     data: &Path,
 ) -> Vec<String> {
-    let controllers = places.iter().filter(|(id, _)| **id <= CONTROLLERS);
-    let controllers: Vec<_> = controllers.map(|(id, place)| format!("{id}={}", place.proxy)).collect();
+    let controllers = addresses.iter().filter(|(id, _)| **id <= CONTROLLERS);
+    let controllers: Vec<_> =
+        controllers.map(|(id, node_addresses)| format!("{id}={}", node_addresses.proxy)).collect();
     let pairs = [
         ("--node", node.to_string()),
-        ("--cluster", plan.cluster.clone()),
-        ("--dir", text(data)),
-        ("--listen", places[&node].listen.to_string()),
-        ("--advertise", places[&node].proxy.to_string()),
+        ("--cluster", options.cluster.clone()),
+        ("--dir", path_string(data)),
+        ("--listen", addresses[&node].listen.to_string()),
+        ("--advertise", addresses[&node].proxy.to_string()),
         ("--controllers", controllers.join(",")),
-        ("--settings", text(&folder.join("settings.toml"))),
+        ("--settings", path_string(&dir.join("settings.toml"))),
     ];
     pairs.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
 }

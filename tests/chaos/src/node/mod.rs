@@ -3,5 +3,5 @@
 pub(crate) mod fleet;
 pub(crate) mod process;
 pub(crate) mod resources;
-pub(crate) mod view;
+pub(crate) mod status_client;
 pub(crate) mod watch;

@@ -4,23 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_checker::history::{Event, JobView, Line, ReplicaView, View, Violation};
-use flotilla_checker::invariants::bounds::{Bounds, Limit};
+use flotilla_checker::history::{Event, HistoryLine, JobView, NodeView, ReplicaView, Violation};
+use flotilla_checker::invariants::resource_bounds::{ResourceBounds, ResourceLimit};
 use flotilla_env::Environment;
 use flotilla_proto::kv_v1::GetStatusResponse;
-use flotilla_workload::{Sink, Stopwatch, views};
+use flotilla_workload::{HistorySink, Stopwatch, views};
 use futures::future::join_all;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::view;
+use super::status_client;
 
 /// Between two rounds.
-const ROUND: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What all nodes that answered said last.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Picture {
+pub(crate) struct ClusterStatus {
     /// By node; one that did not answer is not there.
     pub nodes: BTreeMap<u64, Vec<ReplicaView>>,
     /// On which nodes each group has members, as its leader knows: by group, with its members' ids and whether they vote.
@@ -29,7 +29,7 @@ pub(crate) struct Picture {
     pub purged: BTreeMap<u64, u64>,
 }
 
-impl Picture {
+impl ClusterStatus {
     /// The groups that somebody leads, without the controller.
     pub fn groups(&self) -> Vec<u64> {
         self.members.keys().copied().filter(|gid| *gid != 0).collect()
@@ -37,11 +37,11 @@ impl Picture {
 
     /// The node that leads a group: of several that believe to, the one of the greatest term.
     pub fn leader(&self, gid: u64) -> Option<u64> {
-        self.led(gid).map(|(node, _)| node)
+        self.leader_replica(gid).map(|(node, _)| node)
     }
 
     /// The same, with its view of its replica.
-    pub fn led(&self, gid: u64) -> Option<(u64, &ReplicaView)> {
+    pub fn leader_replica(&self, gid: u64) -> Option<(u64, &ReplicaView)> {
         let all = self.nodes.iter().flat_map(|(node, all)| all.iter().map(move |replica| (*node, replica)));
         let leaders = all.filter(|(_, replica)| replica.gid == gid && replica.role == "leader");
         leaders.max_by_key(|(_, replica)| (replica.incarnation, replica.term))
@@ -55,20 +55,22 @@ impl Picture {
     /// The groups with a member on this node, each with how far it has committed, as its leader says.
     pub fn committed_on(&self, node: u64) -> Vec<(u64, u64)> {
         let groups = self.members.keys().filter(|gid| self.nodes_of(**gid).contains(&node));
-        groups.filter_map(|gid| Some((*gid, self.led(*gid)?.1.committed))).collect()
+        groups.filter_map(|gid| Some((*gid, self.leader_replica(*gid)?.1.committed))).collect()
     }
 
     /// Whether every group has a leader, all its members vote, and each is where its node is and has nearly caught up; if not,
     /// what is missing. Only then may a disk be taken away: a group that rebuilds one replica cannot spare another.
-    pub fn healthy(&self, nodes: &[u64]) -> Result<(), String> {
-        if let Some(silent) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
-            return Err(format!("node {silent} does not answer"));
+    pub fn check_health(&self, nodes: &[u64]) -> Result<(), String> {
+        if let Some(unresponsive) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
+            return Err(format!("node {unresponsive} does not answer"));
         }
         for (node, replica) in
-            self.nodes.iter().flat_map(|(node, all)| all.iter().map(move |one| (node, one)))
+            self.nodes.iter().flat_map(|(node, all)| all.iter().map(move |replica| (node, replica)))
         {
             let gid = replica.gid;
-            let Some((_, leader)) = self.led(gid) else { return Err(format!("group {gid} has no leader")) };
+            let Some((_, leader)) = self.leader_replica(gid) else {
+                return Err(format!("group {gid} has no leader"));
+            };
             if leader.incarnation != replica.incarnation {
                 return Err(format!("node {node} has an old incarnation of group {gid}"));
             }
@@ -76,23 +78,25 @@ impl Picture {
                 return Err(format!("node {node}, group {gid}: {} {}", replica.role, replica.problem));
             }
             let members = self.members.get(&gid).map(Vec::as_slice).unwrap_or_default();
-            if !members.iter().any(|(on, member, votes)| on == node && *member == replica.member && *votes) {
+            if !members.iter().any(|(member_node, member, is_voter)| {
+                member_node == node && *member == replica.member && *is_voter
+            }) {
                 return Err(format!(
                     "member {} of group {gid} on node {node} does not vote yet",
                     replica.member
                 ));
             }
-            if replica.applied + LAG_MAX < leader.committed {
+            if replica.applied + LAG_ENTRIES_MAX < leader.committed {
                 let (applied, committed) = (replica.applied, leader.committed);
                 return Err(format!("node {node}, group {gid}: applied {applied} of {committed}"));
             }
         }
         for (gid, members) in &self.members {
-            let there = |(node, member, _): &&(u64, u64, bool)| {
+            let is_hosted = |(node, member, _): &&(u64, u64, bool)| {
                 let all = self.nodes.get(node).into_iter().flatten();
                 all.clone().any(|replica| replica.gid == *gid && replica.member == *member)
             };
-            if let Some((node, member, _)) = members.iter().find(|member| !there(member)) {
+            if let Some((node, member, _)) = members.iter().find(|member| !is_hosted(member)) {
                 return Err(format!("member {member} of group {gid} is not on node {node}"));
             }
         }
@@ -101,21 +105,21 @@ impl Picture {
 }
 
 /// So many entries behind still counts as caught up.
-const LAG_MAX: u64 = 200;
+const LAG_ENTRIES_MAX: u64 = 200;
 
 /// Who watches.
-pub(crate) struct Watcher {
+pub(crate) struct StatusPoller {
     pub env: Environment,
     pub addresses: Vec<(u64, String)>,
     pub stopwatch: Stopwatch,
-    pub sink: Arc<dyn Sink>,
+    pub sink: Arc<dyn HistorySink>,
     /// Held by whoever asks, until what was said is written down: of two who ask at a time the later one might write first, and nodes would
     /// seem to go back.
-    pub turn: Arc<Mutex<()>>,
+    pub poll_lock: Arc<Mutex<()>>,
 }
 
 /// What one node said.
-struct Heard {
+struct NodeReport {
     at_ns: u64,
     node: u64,
     status: Option<GetStatusResponse>,
@@ -123,43 +127,46 @@ struct Heard {
     jobs: Vec<JobView>,
 }
 
-impl Watcher {
+impl StatusPoller {
     /// Watches until it is dropped.
-    pub async fn run(self, pictures: watch::Sender<Picture>) {
-        let mut rounds = interval(ROUND);
-        rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut elections, mut growth) = (Elections::default(), Growth::default());
+    pub async fn run(self, statuses: watch::Sender<ClusterStatus>) {
+        let mut ticker = interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut elections, mut usage_checker) = (ElectionTracker::default(), UsageChecker::default());
         loop {
-            rounds.tick().await;
-            let turn = self.turn.lock().await;
-            let heard = self.ask_all().await;
-            heard.iter().for_each(|one| self.sink.put(Line::View(one.view())));
-            drop(turn);
-            for one in &heard {
-                growth.look(one).into_iter().for_each(|violation| self.sink.put(Line::Violation(violation)));
+            ticker.tick().await;
+            let guard = self.poll_lock.lock().await;
+            let reports = self.poll_all().await;
+            reports.iter().for_each(|report| self.sink.put(HistoryLine::View(report.view())));
+            drop(guard);
+            for report in &reports {
+                usage_checker
+                    .observe(report)
+                    .into_iter()
+                    .for_each(|violation| self.sink.put(HistoryLine::Violation(violation)));
             }
-            let picture = picture(&heard);
+            let status = cluster_status(&reports);
             elections
-                .look(&picture, self.stopwatch.now_ns())
+                .observe(&status, self.stopwatch.now_ns())
                 .into_iter()
-                .for_each(|event| self.sink.put(Line::Event(event)));
-            pictures.send_replace(picture);
+                .for_each(|event| self.sink.put(HistoryLine::Event(event)));
+            statuses.send_replace(status);
         }
     }
 
     /// What every node says now, with the digests of all replicas of those that can tell. Written down.
-    pub async fn views_with_digests(&self) -> Vec<View> {
-        let _turn = self.turn.lock().await;
+    pub async fn views_with_digests(&self) -> Vec<NodeView> {
+        let _guard = self.poll_lock.lock().await;
         let mut views = Vec::new();
-        for heard in self.ask_all().await {
-            let mut view = heard.view();
+        for report in self.poll_all().await {
+            let mut view = report.view();
             // Anew, since what other nodes were asked took a while.
             view.at_ns = self.stopwatch.now_ns();
             let address =
                 self.addresses.iter().find(|(node, _)| *node == view.node).map(|(_, address)| address);
             for replica in view.replicas.iter_mut().flatten() {
                 let digest = match address {
-                    Some(address) => view::digest(&self.env, address, replica.gid).await.ok(),
+                    Some(address) => status_client::get_digest(&self.env, address, replica.gid).await.ok(),
                     None => None,
                 };
                 if let Some((applied, digest)) = digest {
@@ -167,64 +174,69 @@ impl Watcher {
                     replica.committed = replica.committed.max(applied);
                 }
             }
-            self.sink.put(Line::View(view.clone()));
+            self.sink.put(HistoryLine::View(view.clone()));
             views.push(view);
         }
         views
     }
 
-    async fn ask_all(&self) -> Vec<Heard> {
-        let asked = self.addresses.iter().map(|(node, address)| async move {
+    async fn poll_all(&self) -> Vec<NodeReport> {
+        let requests = self.addresses.iter().map(|(node, address)| async move {
             let at_ns = self.stopwatch.now_ns();
-            let (status, jobs) = tokio::join!(view::ask(&self.env, address), view::jobs(&self.env, address));
-            Heard { at_ns, node: *node, status: status.ok(), jobs: jobs.unwrap_or_default() }
+            let (status, jobs) = tokio::join!(
+                status_client::get_status(&self.env, address),
+                status_client::list_jobs(&self.env, address)
+            );
+            NodeReport { at_ns, node: *node, status: status.ok(), jobs: jobs.unwrap_or_default() }
         });
-        join_all(asked).await
+        join_all(requests).await
     }
 }
 
-impl Heard {
-    fn view(&self) -> View {
-        let of = |status: &GetStatusResponse| {
-            let known = status.replicas.iter().filter(|replica| !view::is_opening(replica));
-            let mut replicas: Vec<_> = known.map(|replica| views::replica(replica, status.config)).collect();
+impl NodeReport {
+    fn view(&self) -> NodeView {
+        let replica_views = |status: &GetStatusResponse| {
+            let known = status.replicas.iter().filter(|replica| !status_client::is_opening(replica));
+            let mut replicas: Vec<_> =
+                known.map(|replica| views::replica_view(replica, status.config)).collect();
             for controller in replicas.iter_mut().filter(|replica| replica.gid == 0) {
                 controller.jobs.clone_from(&self.jobs);
             }
             replicas
         };
-        View { at_ns: self.at_ns, node: self.node, replicas: self.status.as_ref().map(of) }
+        NodeView { at_ns: self.at_ns, node: self.node, replicas: self.status.as_ref().map(replica_views) }
     }
 }
 
-fn picture(heard: &[Heard]) -> Picture {
-    let mut picture = Picture::default();
-    for one in heard {
-        if let Some(replicas) = one.view().replicas {
-            picture.nodes.insert(one.node, replicas);
+fn cluster_status(reports: &[NodeReport]) -> ClusterStatus {
+    let mut status = ClusterStatus::default();
+    for report in reports {
+        if let Some(replicas) = report.view().replicas {
+            status.nodes.insert(report.node, replicas);
         }
-        let replicas = one.status.iter().flat_map(|status| &status.replicas);
+        let replicas = report.status.iter().flat_map(|status| &status.replicas);
         for replica in replicas.filter(|replica| replica.role == "leader") {
-            let members = replica.members.iter().map(|one| (one.node, one.member, one.voter)).collect();
-            picture.members.insert(replica.gid, members);
-            picture.purged.insert(replica.gid, replica.purged);
+            let members =
+                replica.members.iter().map(|member| (member.node, member.member, member.voter)).collect();
+            status.members.insert(replica.gid, members);
+            status.purged.insert(replica.gid, replica.purged);
         }
     }
-    picture
+    status
 }
 
 /// Who led each group last, so that elections get their marks.
 #[derive(Default)]
-struct Elections {
+struct ElectionTracker {
     /// By group: incarnation and term.
     last: BTreeMap<u64, (u64, u64)>,
 }
 
-impl Elections {
-    fn look(&mut self, picture: &Picture, at_ns: u64) -> Vec<Event> {
+impl ElectionTracker {
+    fn observe(&mut self, status: &ClusterStatus, at_ns: u64) -> Vec<Event> {
         let mut events = Vec::new();
-        for gid in picture.members.keys() {
-            let Some((node, leader)) = picture.led(*gid) else { continue };
+        for gid in status.members.keys() {
+            let Some((node, leader)) = status.leader_replica(*gid) else { continue };
             let now = (leader.incarnation, leader.term);
             if self.last.insert(*gid, now).is_none_or(|last| last < now) {
                 events.push(Event {
@@ -243,24 +255,24 @@ impl Elections {
 
 /// I10: what nodes hold of disk and memory. The limits are far above what the load needs, and far below what a leak
 /// comes to in an hour.
-struct Growth {
-    bounds: Bounds,
+struct UsageChecker {
+    bounds: ResourceBounds,
 }
 
-impl Default for Growth {
+impl Default for UsageChecker {
     fn default() -> Self {
-        let limit = |most| Limit { most, grace_ns: 30_000_000_000 };
+        let limit = |max| ResourceLimit { max, grace_ns: 30_000_000_000 };
         let limits =
             [("storage_bytes".to_owned(), limit(800 << 20)), ("memory_bytes".to_owned(), limit(1 << 30))];
-        Self { bounds: Bounds::new(limits) }
+        Self { bounds: ResourceBounds::new(limits) }
     }
 }
 
-impl Growth {
-    fn look(&mut self, heard: &Heard) -> Vec<Violation> {
-        let Some(status) = &heard.status else { return Vec::new() };
+impl UsageChecker {
+    fn observe(&mut self, report: &NodeReport) -> Vec<Violation> {
+        let Some(status) = &report.status else { return Vec::new() };
         let measured = [("storage_bytes", status.storage_bytes), ("memory_bytes", status.memory_bytes)];
-        let all = measured.map(|(name, value)| self.bounds.measure(heard.at_ns, heard.node, name, value));
+        let all = measured.map(|(name, value)| self.bounds.measure(report.at_ns, report.node, name, value));
         all.into_iter().flatten().collect()
     }
 }

@@ -2,132 +2,137 @@
 
 use std::time::Duration;
 
-use flotilla_checker::history::View;
-use flotilla_checker::invariants::converged::{self, Wanted};
+use flotilla_checker::history::NodeView;
+use flotilla_checker::invariants::convergence::{self, ExpectedState};
 use flotilla_client::ClientError;
 use flotilla_proto::ctrl_v1::{GroupRecord, GroupState};
-use flotilla_workload::{Load, Mix, Plan, Site, last_reads};
+use flotilla_workload::{OpMix, Workload, WorkloadContext, WorkloadOptions, final_reads};
 use tokio::time::{Instant, sleep};
 
-use super::context::Arena;
-use crate::node::resources::Held;
-use crate::node::watch::Watcher;
+use super::context::RunContext;
+use crate::node::resources::ResourceUsage;
+use crate::node::watch::StatusPoller;
 
-const LOOK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The numbers of the clients that write and read last.
-const LAST_WRITERS: u64 = 2_000_000;
-const LAST_READERS: u64 = 3_000_000;
+const FINAL_WRITER_ID_BASE: u64 = 2_000_000;
+const FINAL_READER_ID_BASE: u64 = 3_000_000;
 
 /// Waits until all replicas are there, while load goes on.
-pub(crate) async fn healed(arena: &Arena) {
-    arena.revive();
-    arena.expect_healthy(arena.patience, "all was healed").await;
+pub(crate) async fn wait_for_recovery(ctx: &RunContext) {
+    ctx.restart_stopped_nodes();
+    ctx.expect_healthy(ctx.recovery_timeout, "all was healed").await;
 }
 
 /// After the load: writes and reads must succeed, all must settle and agree.
-pub(crate) async fn settle(
-    arena: &Arena,
-    site: &Site,
-    watcher: &Watcher,
+pub(crate) async fn check_final_state(
+    ctx: &RunContext,
+    client_factory: &WorkloadContext,
+    poller: &StatusPoller,
     shards: u32,
     mut keys: Vec<String>,
 ) {
-    keys.append(&mut last_writes(arena, site, shards).await);
-    let patience = arena.patience;
-    if let Err(missing) = converged(arena, watcher).await {
+    keys.append(&mut run_final_writes(ctx, client_factory, shards).await);
+    let recovery_timeout = ctx.recovery_timeout;
+    if let Err(missing) = wait_for_convergence(ctx, poller).await {
         let missing = missing.join("; ");
-        arena
-            .recorder
-            .violation("I9", &format!("not converged within {patience:?} after all was healed: {missing}"));
+        ctx.recorder.violation(
+            "convergence",
+            &format!("not converged within {recovery_timeout:?} after all was healed: {missing}"),
+        );
     }
-    if let Err(unread) = last_reads(site, LAST_READERS, keys, patience).await {
-        arena.recorder.violation("I9", &unread.to_string());
+    if let Err(unread) = final_reads(client_factory, FINAL_READER_ID_BASE, keys, recovery_timeout).await {
+        ctx.recorder.violation("convergence", &unread.to_string());
     }
 }
 
 /// I13: nodes at rest hold hardly more files and threads than those of the new cluster did. Gives the most that one holds.
-pub(crate) async fn let_go(arena: &Arena, first: Held) -> Held {
-    let until = Instant::now() + arena.patience;
+pub(crate) async fn check_resource_leaks(ctx: &RunContext, baseline: ResourceUsage) -> ResourceUsage {
+    let deadline = Instant::now() + ctx.recovery_timeout;
     loop {
-        let all = arena.fleet.held();
-        let leaks: Vec<_> = all.iter().filter(|(_, held)| held.is_leak(first)).collect();
-        if leaks.is_empty() || Instant::now() >= until {
-            for (node, held) in leaks {
-                let what = format!("node {node} at rest: {held:?}; in the new cluster, at most {first:?}");
-                arena.recorder.violation("I13", &what);
+        let all = ctx.nodes.resource_usage();
+        let leaks: Vec<_> = all.iter().filter(|(_, usage)| usage.is_leak(baseline)).collect();
+        if leaks.is_empty() || Instant::now() >= deadline {
+            for (node, usage) in leaks {
+                let message =
+                    format!("node {node} at rest: {usage:?}; in the new cluster, at most {baseline:?}");
+                ctx.recorder.violation("process-health", &message);
             }
-            return Held::most(&all);
+            return ResourceUsage::max_of(&all);
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Appends to many keys: each must be acknowledged. Gives the keys.
-async fn last_writes(arena: &Arena, site: &Site, shards: u32) -> Vec<String> {
-    let each = u64::from(shards) * 2;
-    let plan = Plan {
+async fn run_final_writes(ctx: &RunContext, client_factory: &WorkloadContext, shards: u32) -> Vec<String> {
+    let ops_per_client = u64::from(shards) * 2;
+    let plan = WorkloadOptions {
         clients: 4,
-        crew: 4,
+        workers_per_key: 4,
         append_keys: usize::try_from(shards).unwrap_or(1) * 2,
         shared_keys: 0,
         prefix: "last-".to_owned(),
-        mix: Mix { get: 0, put: 0, append: 1, delete: 0, swap: 0 },
-        think: Duration::ZERO..Duration::from_millis(1),
+        mix: OpMix { get: 0, put: 0, append: 1, delete: 0, swap: 0 },
+        think_time: Duration::ZERO..Duration::from_millis(1),
         batch_per_mille: 0,
         scan_per_mille: 0,
         expire_per_mille: 0,
-        hasty_per_mille: 0,
+        short_timeout_per_mille: 0,
         reconnect_per_mille: 0,
-        ops_per_client: Some(each),
-        first: LAST_WRITERS,
-        ..Plan::default()
+        ops_per_client: Some(ops_per_client),
+        first_client: FINAL_WRITER_ID_BASE,
+        ..WorkloadOptions::default()
     };
-    let wanted = each * plan.clients as u64;
-    let done = Load::start(plan, site).done().await;
-    if done.ok < wanted {
-        let what = format!(
-            "of {wanted} last writes to the healed cluster, {} were acknowledged, {} refused, {} of unknown outcome",
-            done.ok, done.failed, done.unknown
+    let expected = ops_per_client * plan.clients as u64;
+    let stats = Workload::start(plan, client_factory).join().await;
+    if stats.ok < expected {
+        let message = format!(
+            "of {expected} last writes to the healed cluster, {} were acknowledged, {} refused, {} of unknown outcome",
+            stats.ok, stats.failed, stats.unknown
         );
-        arena.recorder.violation("I9", &what);
+        ctx.recorder.violation("convergence", &message);
     }
-    done.keys
+    stats.keys
 }
 
 /// Waits until everything is as the newest configuration says, and all replicas of a group hold the same.
-async fn converged(arena: &Arena, watcher: &Watcher) -> Result<(), Vec<String>> {
-    let until = Instant::now() + arena.patience;
+async fn wait_for_convergence(ctx: &RunContext, poller: &StatusPoller) -> Result<(), Vec<String>> {
+    let deadline = Instant::now() + ctx.recovery_timeout;
     loop {
-        let missing = match wanted(arena).await {
-            Ok(wanted) => {
-                let views = watcher.views_with_digests().await;
-                [converged::missing(&views, &wanted), views.iter().flat_map(without_digest).collect()]
-                    .concat()
+        let missing = match expected_state(ctx).await {
+            Ok(expected) => {
+                let views = poller.views_with_digests().await;
+                [
+                    convergence::unmet_conditions(&views, &expected),
+                    views.iter().flat_map(missing_digests).collect(),
+                ]
+                .concat()
             }
             Err(error) => vec![format!("the controller does not answer: {error}")],
         };
         if missing.is_empty() {
             return Ok(());
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return Err(missing);
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Replicas that all fail to tell their digests would look equal.
-fn without_digest(view: &View) -> impl Iterator<Item = String> {
-    let silent = view.replicas.iter().flatten().filter(|replica| replica.digest.is_none());
-    silent.map(|replica| format!("node {} tells no digest of group {}", view.node, replica.gid))
+fn missing_digests(view: &NodeView) -> impl Iterator<Item = String> {
+    let undigested = view.replicas.iter().flatten().filter(|replica| replica.digest.is_none());
+    undigested.map(|replica| format!("node {} tells no digest of group {}", view.node, replica.gid))
 }
 
-async fn wanted(arena: &Arena) -> Result<Wanted, ClientError> {
-    let admin = arena.client.admin();
+async fn expected_state(ctx: &RunContext) -> Result<ExpectedState, ClientError> {
+    let admin = ctx.client.admin();
     let config = admin.query(None).await?.config.unwrap_or_default();
-    let groups = admin.directory().await?.groups;
+    let groups = admin.registry().await?.groups;
     let live = groups.into_iter().filter(|group| group.state() == GroupState::Live);
     let nodes = |group: GroupRecord| group.replicas.iter().map(|replica| replica.node).collect();
     let groups = live.map(|group| (group.gid, nodes(group))).collect();
-    Ok(Wanted { config: config.num, owners: config.shards, groups })
+    Ok(ExpectedState { config: config.num, owners: config.shards, groups })
 }

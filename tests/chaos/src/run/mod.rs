@@ -7,10 +7,10 @@
 //!        --> verdicts, service, report                 (verdict, gaps)
 //! ```
 
+pub(crate) mod availability;
 pub(crate) mod context;
 mod dumps;
 mod final_checks;
-pub(crate) mod gaps;
 pub(crate) mod migrations;
 mod nemesis;
 pub(crate) mod recorder;
@@ -22,158 +22,181 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::Result;
-use flotilla_checker::history::{End, Line};
-use flotilla_checker::invariants::cut::Dump;
+use flotilla_checker::history::{HistoryLine, RunEnd};
+use flotilla_checker::invariants::dump_consistency::DumpContents;
 use flotilla_env::Rng;
-use flotilla_workload::{Admins, Committed, Done, Load, Sink};
+use flotilla_workload::{AdminOpCounts, AdminWorkload, HistorySink, Workload, WorkloadStats};
 use tokio::time::{Instant, sleep};
 
-use crate::faults::Class;
-use crate::host::capabilities::Able;
-use crate::host::cleanup::Tag;
-use crate::node::resources::Held;
-use crate::{Options, Outcome};
-use context::Arena;
-use gaps::Service;
-use migrations::Migrations;
+use crate::faults::FaultClass;
+use crate::host::capabilities::HostCapabilities;
+use crate::host::cleanup::RunTag;
+use crate::node::resources::ResourceUsage;
+use crate::{ChaosOptions, ChaosReport};
+use availability::AvailabilityStats;
+use context::RunContext;
+use migrations::MigrationWorkload;
 use nemesis::Nemesis;
-use setup::{Born, Choices};
+use setup::{RunParams, RunningCluster};
 
 /// Runs. What is wrong with the cluster is in the outcome; an error means that the run itself failed.
-pub(crate) async fn run(options: &Options, able: &Able, tag: &Tag) -> Result<Outcome> {
+pub(crate) async fn run(
+    options: &ChaosOptions,
+    capabilities: &HostCapabilities,
+    tag: &RunTag,
+) -> Result<ChaosReport> {
     if let Some(store) = &options.store {
-        migrations::look(store).await?;
+        migrations::check_reachable(store).await?;
     }
-    let choices = Choices::draw(options, able);
-    let mut born = Box::pin(setup::bear(options, &choices, tag)).await?;
-    let lived = Box::pin(live(options, &choices, &born)).await?;
-    born.watching.abort();
+    let params = RunParams::from_seed(options, capabilities);
+    let mut cluster = Box::pin(setup::start_cluster(options, &params, tag)).await?;
+    let results = Box::pin(run_workload(options, &params, &cluster)).await?;
+    cluster.poller_task.abort();
     // It may be writing a line, and the record is to be read.
-    drop((&mut born.watching).await);
-    let arena = &born.arena;
-    verdict::look_for_panics(&arena.recorder, &arena.fleet);
+    drop((&mut cluster.poller_task).await);
+    let ctx = &cluster.ctx;
+    verdict::check_for_panics(&ctx.recorder, &ctx.nodes);
     // A fault that was wanted and could be done must have struck.
-    let faults_min = usize::from(!choices.classes.is_empty());
-    let judged = verdict::judge(&arena.recorder, choices.shards, &lived.dumps, faults_min)?;
-    let service = service(options, arena, lived.healed_ns);
-    arena.recorder.put(Line::End(lived.end(arena, judged.counts)));
-    arena.recorder.flush()?;
-    let Lived { done, changes, migrations, struck, faulty, .. } = lived;
-    Ok(Outcome {
-        folder: born.folder,
-        violations: arena.recorder.violations(),
-        verdicts: judged.verdicts,
-        service,
-        done,
-        changes: changes.values().sum(),
+    let faults_min = usize::from(!params.classes.is_empty());
+    let checked = verdict::check_run(&ctx.recorder, params.shards, &results.dumps, faults_min)?;
+    let availability = check_availability(options, ctx, results.healed_ns);
+    ctx.recorder.put(HistoryLine::End(results.end_line(ctx, checked.counts)));
+    ctx.recorder.flush()?;
+    let WorkloadResults { load_stats, admin_changes, migrations, injected, fault_duration, .. } = results;
+    Ok(ChaosReport {
+        run_dir: cluster.dir,
+        violations: ctx.recorder.violations(),
+        verdicts: checked.verdicts,
+        service: availability,
+        load_stats,
+        admin_changes: admin_changes.values().sum(),
         migrations,
-        struck,
-        faulty,
-        record: arena.recorder.path().to_owned(),
+        injected,
+        fault_duration,
+        history_path: ctx.recorder.path().to_owned(),
     })
 }
 
 /// What came of load and faults.
-struct Lived {
-    done: Done,
-    changes: Committed,
+struct WorkloadResults {
+    load_stats: WorkloadStats,
+    admin_changes: AdminOpCounts,
     migrations: BTreeMap<String, u64>,
-    dumps: Vec<Dump>,
-    struck: BTreeMap<Class, u64>,
-    faulty: Duration,
+    dumps: Vec<DumpContents>,
+    injected: BTreeMap<FaultClass, u64>,
+    fault_duration: Duration,
     healed_ns: u64,
     /// The most that a node held at first and at last.
-    held: [Held; 2],
+    usage: [ResourceUsage; 2],
 }
 
 /// Load and faults, then peace.
-async fn live(options: &Options, choices: &Choices, born: &Born) -> Result<Lived> {
-    let Born { arena, site, watcher, held, .. } = born;
-    let load = Load::start(choices.load(options), site);
-    let admins = options.moves.then(|| Admins::start(choices.admins(options), site));
-    load.more(50, setup::BIRTH_MAX).await?;
+async fn run_workload(
+    options: &ChaosOptions,
+    params: &RunParams,
+    cluster: &RunningCluster,
+) -> Result<WorkloadResults> {
+    let RunningCluster { ctx, client_factory, poller, baseline_usage: usage, .. } = cluster;
+    let load = Workload::start(params.load_plan(options), client_factory);
+    let admins = options.moves.then(|| AdminWorkload::start(params.admin_plan(options), client_factory));
+    load.wait_for_acks(50, setup::BOOTSTRAP_TIMEOUT).await?;
     // What the load comes to shows before faults strike, and before migrations stop writes.
-    sleep(gaps::CALM).await;
-    let migrations = carry(options, born).await?;
+    sleep(availability::BASELINE_DURATION).await;
+    let migrations = start_migrations(options, cluster).await?;
     let mut nemesis = Nemesis {
-        arena,
+        ctx,
         load: &load,
-        classes: choices.classes.clone(),
-        each: options.each,
+        classes: params.classes.clone(),
+        require_all_faults: options.require_all_faults,
         rng: Rng::new(options.seed).fork("nemesis", 1),
-        voice: options.voice.clone(),
-        struck: BTreeMap::new(),
-        missed: BTreeMap::new(),
+        progress: options.progress.clone(),
+        injected: BTreeMap::new(),
+        skipped: BTreeMap::new(),
     };
-    let began = Instant::now();
-    Box::pin(nemesis.run(began + options.length)).await;
-    let (faulty, struck) = (began.elapsed(), std::mem::take(&mut nemesis.struck));
-    (options.voice)("all is healed; waiting until everything is back, settled and equal");
-    final_checks::healed(arena).await;
-    let healed_ns = arena.stopwatch.now_ns();
-    let changes = match admins {
+    let started = Instant::now();
+    Box::pin(nemesis.run(started + options.duration)).await;
+    let (fault_duration, injected) = (started.elapsed(), std::mem::take(&mut nemesis.injected));
+    (options.progress)("all is healed; waiting until everything is back, settled and equal");
+    final_checks::wait_for_recovery(ctx).await;
+    let healed_ns = ctx.stopwatch.now_ns();
+    let admin_changes = match admins {
         Some(admins) => admins.stop().await,
-        None => Committed::new(),
+        None => AdminOpCounts::new(),
     };
     // While there is load: what was acknowledged meanwhile must be there afterwards.
     let (migrations, dumps) = match migrations {
-        Some(migrations) => Box::pin(migrations.finish(options.patience)).await,
+        Some(migrations) => Box::pin(migrations.finish(options.recovery_timeout)).await,
         None => Default::default(),
     };
-    let done = load.stop().await;
-    let keys = [done.keys.clone(), arena.take_keys()].concat();
-    Box::pin(final_checks::settle(arena, site, watcher, choices.shards, keys)).await;
-    let held = [*held, final_checks::let_go(arena, *held).await];
-    Ok(Lived { done, changes, migrations, dumps, struck, faulty, healed_ns, held })
+    let load_stats = load.stop().await;
+    let keys = [load_stats.keys.clone(), ctx.take_keys()].concat();
+    Box::pin(final_checks::check_final_state(ctx, client_factory, poller, params.shards, keys)).await;
+    let usage = [*usage, final_checks::check_resource_leaks(ctx, *usage).await];
+    Ok(WorkloadResults {
+        load_stats,
+        admin_changes,
+        migrations,
+        dumps,
+        injected,
+        fault_duration,
+        healed_ns,
+        usage,
+    })
 }
 
 /// Migrations, if there is somewhere to carry the cluster to.
-async fn carry(options: &Options, born: &Born) -> Result<Option<Migrations>> {
+async fn start_migrations(
+    options: &ChaosOptions,
+    cluster: &RunningCluster,
+) -> Result<Option<MigrationWorkload>> {
     let Some(store) = &options.store else { return Ok(None) };
-    let fleet = &born.arena.fleet;
-    let host = fleet.ground().source(crate::net::CLIENTS).unwrap_or(Ipv4Addr::LOCALHOST);
-    let plan = migrations::Plan {
+    let nodes = &cluster.ctx.nodes;
+    let host = nodes.network().source_address(crate::net::CLIENTS).unwrap_or(Ipv4Addr::LOCALHOST);
+    let plan = migrations::MigrationOptions {
         store,
         host: IpAddr::from(host),
         binary: &options.binary,
-        endpoints: fleet.endpoints(),
-        folder: &born.folder,
-        prefix: format!("chaos-{}-{}", born.arena.tag.text(), options.seed),
+        endpoints: nodes.endpoints(),
+        dir: &cluster.dir,
+        prefix: format!("chaos-{}-{}", cluster.ctx.tag.as_str(), options.seed),
         seed: options.seed,
-        recorder: born.arena.recorder.clone(),
+        recorder: cluster.ctx.recorder.clone(),
     };
-    Migrations::start(plan).await.map(Some)
+    MigrationWorkload::start(plan).await.map(Some)
 }
 
-impl Lived {
+impl WorkloadResults {
     /// The record's last line.
-    fn end(&self, arena: &Arena, checked: BTreeMap<String, u64>) -> End {
-        let mut counts = arena.recorder.with_lines(verdict::happened);
-        counts.insert("unknown_outcomes".to_owned(), arena.recorder.tally().unknown);
+    fn end_line(&self, ctx: &RunContext, checked: BTreeMap<String, u64>) -> RunEnd {
+        let mut counts = ctx.recorder.with_lines(verdict::count_events);
+        counts.insert("unknown_outcomes".to_owned(), ctx.recorder.op_counts().unknown);
         counts.extend(checked);
         counts.extend([
-            ("operations".to_owned(), self.done.ok),
-            ("operations_failed".to_owned(), self.done.failed),
-            ("operations_unknown".to_owned(), self.done.unknown),
-            ("changes".to_owned(), self.changes.values().sum()),
-            ("faults".to_owned(), self.struck.values().sum()),
+            ("operations".to_owned(), self.load_stats.ok),
+            ("operations_failed".to_owned(), self.load_stats.failed),
+            ("operations_unknown".to_owned(), self.load_stats.unknown),
+            ("changes".to_owned(), self.admin_changes.values().sum()),
+            ("faults".to_owned(), self.injected.values().sum()),
         ]);
-        for (held, when) in self.held.iter().zip(["first", "last"]) {
-            counts.insert(format!("files_open_{when}"), held.files);
-            counts.insert(format!("threads_{when}"), held.threads);
+        for (usage, when) in self.usage.iter().zip(["first", "last"]) {
+            counts.insert(format!("files_open_{when}"), usage.files);
+            counts.insert(format!("threads_{when}"), usage.threads);
         }
-        counts.extend(self.changes.iter().map(|(name, count)| (format!("admin_{name}"), *count)));
+        counts.extend(self.admin_changes.iter().map(|(name, count)| (format!("admin_{name}"), *count)));
         counts.extend(self.migrations.iter().map(|(state, count)| (format!("migrations_{state}"), *count)));
-        End { at_ns: arena.stopwatch.now_ns(), healed_ns: Some(self.healed_ns), counts }
+        RunEnd { at_ns: ctx.stopwatch.now_ns(), healed_ns: Some(self.healed_ns), counts }
     }
 }
 
 /// What service was like; too little of it fails the run.
-fn service(options: &Options, arena: &Arena, healed_ns: u64) -> Service {
-    let acks = arena.recorder.tally().acks;
-    let mut service = arena.recorder.with_lines(|lines| gaps::measure(lines, acks, healed_ns));
+fn check_availability(options: &ChaosOptions, ctx: &RunContext, healed_ns: u64) -> AvailabilityStats {
+    let acks = ctx.recorder.op_counts().acks;
+    let mut availability = ctx.recorder.with_lines(|lines| availability::measure(lines, acks, healed_ns));
     // Migrations stop writes, with and without faults.
-    service.mild_per_second = service.mild_per_second.filter(|_| options.store.is_none());
-    service.below(options.floor).iter().for_each(|what| arena.recorder.violation("floor", what));
-    service
+    availability.mild_per_second = availability.mild_per_second.filter(|_| options.store.is_none());
+    availability
+        .throughput_shortfalls(options.throughput_min)
+        .iter()
+        .for_each(|message| ctx.recorder.violation("floor", message));
+    availability
 }

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, ensure};
-use flotilla_checker::history::{Event, Line, Operation, Outcome, Violation};
+use flotilla_checker::history::{Event, HistoryLine, OpOutcome, Operation, Violation};
 use flotilla_checker::{expiry, read};
-use flotilla_workload::{Sink, Stopwatch};
+use flotilla_workload::{HistorySink, Stopwatch};
 
 /// The record of a run.
-pub(crate) struct Recorder {
+pub(crate) struct HistoryRecorder {
     pub stopwatch: Stopwatch,
     path: PathBuf,
     inner: Mutex<Inner>,
@@ -20,20 +20,20 @@ pub(crate) struct Recorder {
 
 /// What is kept of the operations.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct OpCounts {
     /// How many there are.
-    pub all: u64,
+    pub total: u64,
     /// How many clients never learned what became of theirs.
     pub unknown: u64,
     /// When each that was acknowledged returned.
     pub acks: Vec<u64>,
 }
 
-impl Tally {
-    fn count(&mut self, operation: &Operation) {
-        self.all += 1;
-        self.unknown += u64::from(operation.returned_ns.is_none() && !expiry::is(operation));
-        if matches!(operation.outcome, Outcome::Ok(_)) {
+impl OpCounts {
+    fn add(&mut self, operation: &Operation) {
+        self.total += 1;
+        self.unknown += u64::from(operation.returned_ns.is_none() && !expiry::is_expiry(operation));
+        if matches!(operation.outcome, OpOutcome::Ok(_)) {
             self.acks.extend(operation.returned_ns);
         }
     }
@@ -42,21 +42,21 @@ impl Tally {
 struct Inner {
     file: BufWriter<File>,
     /// All but the operations.
-    lines: Vec<Line>,
-    tally: Tally,
+    lines: Vec<HistoryLine>,
+    op_counts: OpCounts,
     /// Why the file is not whole.
-    trouble: Option<String>,
+    write_error: Option<String>,
 }
 
-impl Recorder {
+impl HistoryRecorder {
     /// Writes to this file.
     pub fn create(path: &Path, stopwatch: Stopwatch) -> Result<Self> {
         let file =
             File::create(path).with_context(|| format!("cannot create the record {}", path.display()))?;
         let is_file = file.metadata()?.is_file();
         ensure!(is_file, "{} is no ordinary file: the record is read back to be judged", path.display());
-        let (file, lines, tally) = (BufWriter::new(file), Vec::new(), Tally::default());
-        let inner = Mutex::new(Inner { file, lines, tally, trouble: None });
+        let (file, lines, op_counts) = (BufWriter::new(file), Vec::new(), OpCounts::default());
+        let inner = Mutex::new(Inner { file, lines, op_counts, write_error: None });
         Ok(Self { stopwatch, path: path.to_owned(), inner })
     }
 
@@ -70,13 +70,18 @@ impl Recorder {
             shard: None,
             detail: detail.to_owned(),
         };
-        self.put(Line::Event(event));
+        self.put(HistoryLine::Event(event));
     }
 
     /// Notes something wrong.
-    pub fn violation(&self, by: &str, what: &str) {
+    pub fn violation(&self, check: &str, message: &str) {
         let at_ns = self.stopwatch.now_ns();
-        self.put(Line::Violation(Violation { at_ns, by: by.to_owned(), what: what.to_owned(), key: None }));
+        self.put(HistoryLine::Violation(Violation {
+            at_ns,
+            check: check.to_owned(),
+            message: message.to_owned(),
+            key: None,
+        }));
     }
 
     /// Where it is.
@@ -85,18 +90,18 @@ impl Recorder {
     }
 
     /// What is kept of the operations so far.
-    pub fn tally(&self) -> Tally {
-        self.lock().tally.clone()
+    pub fn op_counts(&self) -> OpCounts {
+        self.lock().op_counts.clone()
     }
 
     /// Those of the operations that are wanted.
-    pub fn operations(&self, wanted: impl Fn(&Operation) -> bool) -> Result<Vec<Operation>> {
+    pub fn operations(&self, filter: impl Fn(&Operation) -> bool) -> Result<Vec<Operation>> {
         self.flush()?;
-        let what = || format!("cannot read the record {} back", self.path.display());
+        let error_context = || format!("cannot read the record {} back", self.path.display());
         let mut found = Vec::new();
-        for line in read::lines(BufReader::new(File::open(&self.path).with_context(what)?)) {
-            match line.with_context(what)? {
-                Line::Op(operation) if wanted(&operation) => found.push(operation),
+        for line in read::lines(BufReader::new(File::open(&self.path).with_context(error_context)?)) {
+            match line.with_context(error_context)? {
+                HistoryLine::Op(operation) if filter(&operation) => found.push(operation),
                 _ => {}
             }
         }
@@ -104,14 +109,14 @@ impl Recorder {
     }
 
     /// All other lines so far.
-    pub fn with_lines<T>(&self, look: impl FnOnce(&[Line]) -> T) -> T {
-        look(&self.lock().lines)
+    pub fn with_lines<T>(&self, f: impl FnOnce(&[HistoryLine]) -> T) -> T {
+        f(&self.lock().lines)
     }
 
     /// Everything wrong so far.
     pub fn violations(&self) -> Vec<Violation> {
-        let violation = |line: &Line| match line {
-            Line::Violation(violation) => Some(violation.clone()),
+        let violation = |line: &HistoryLine| match line {
+            HistoryLine::Violation(violation) => Some(violation.clone()),
             _ => None,
         };
         self.with_lines(|lines| lines.iter().filter_map(violation).collect())
@@ -121,8 +126,8 @@ impl Recorder {
     pub fn flush(&self) -> Result<()> {
         let mut inner = self.lock();
         inner.file.flush().context("cannot write the record")?;
-        match &inner.trouble {
-            Some(trouble) => Err(anyhow::anyhow!("the record is not whole: {trouble}")),
+        match &inner.write_error {
+            Some(write_error) => Err(anyhow::anyhow!("the record is not whole: {write_error}")),
             None => Ok(()),
         }
     }
@@ -132,16 +137,16 @@ impl Recorder {
     }
 }
 
-impl Sink for Recorder {
-    fn put(&self, line: Line) {
+impl HistorySink for HistoryRecorder {
+    fn put(&self, line: HistoryLine) {
         let text = serde_json::to_string(&line).map_err(std::io::Error::from);
         let mut inner = self.lock();
         let written = text.and_then(|text| writeln!(inner.file, "{text}"));
         if let Err(error) = written {
-            inner.trouble = Some(error.to_string());
+            inner.write_error = Some(error.to_string());
         }
         match line {
-            Line::Op(operation) => inner.tally.count(&operation),
+            HistoryLine::Op(operation) => inner.op_counts.add(&operation),
             line => inner.lines.push(line),
         }
     }

@@ -5,79 +5,80 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use flotilla_checker::history::{Line, Run};
+use flotilla_checker::history::{HistoryLine, RunInfo};
 use flotilla_client::{Client, ClientOptions};
 use flotilla_env::Environment;
 use flotilla_env::Rng;
 use flotilla_proto::ctrl_v1::NewGroup;
-use flotilla_workload::{AdminPlan, Plan, Sink, Site, Stopwatch};
+use flotilla_workload::{AdminOptions, HistorySink, Stopwatch, WorkloadContext, WorkloadOptions};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::context::Arena;
-use super::recorder::Recorder;
-use crate::Options;
-use crate::faults::Class;
-use crate::host::capabilities::{Able, Need, lying_disk};
-use crate::host::cleanup::Tag;
-use crate::net::topology::Ground;
-use crate::node::fleet::{Fleet, FleetPlan};
-use crate::node::resources::Held;
-use crate::node::watch::{Picture, Watcher};
+use super::context::RunContext;
+use super::recorder::HistoryRecorder;
+use crate::ChaosOptions;
+use crate::faults::FaultClass;
+use crate::host::capabilities::{Capability, HostCapabilities, noop_fsync_library};
+use crate::host::cleanup::RunTag;
+use crate::net::topology::Network;
+use crate::node::fleet::{NodeSet, NodeSetOptions};
+use crate::node::resources::ResourceUsage;
+use crate::node::watch::{ClusterStatus, StatusPoller};
 
 /// How long a new cluster may take until it serves.
-pub(crate) const BIRTH_MAX: Duration = Duration::from_secs(60);
+pub(crate) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one call of a client may take.
-const CALL_MAX: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most replicas of a group.
 const REPLICAS: u64 = 3;
 
 /// What is drawn from the seed or follows from the options and the machine.
 #[derive(Clone, Debug)]
-pub(crate) struct Choices {
-    pub classes: Vec<Class>,
+pub(crate) struct RunParams {
+    pub classes: Vec<FaultClass>,
     pub shards: u32,
     /// Groups with their nodes: those that are joined at the start, and one more that may join.
     groups: Vec<(u64, Vec<u64>)>,
     settings: Vec<(String, String)>,
     /// How long values are at most.
     value_bytes: u64,
-    spaces: bool,
-    filters: bool,
-    disks: bool,
+    use_namespaces: bool,
+    use_packet_filters: bool,
+    use_loop_disks: bool,
 }
 
 /// A cluster that serves.
-pub(crate) struct Born {
-    pub arena: Arena,
-    pub site: Site,
-    pub watcher: Watcher,
-    pub watching: JoinHandle<()>,
-    pub folder: PathBuf,
+pub(crate) struct RunningCluster {
+    pub ctx: RunContext,
+    pub client_factory: WorkloadContext,
+    pub poller: StatusPoller,
+    pub poller_task: JoinHandle<()>,
+    pub dir: PathBuf,
     /// The most that a node of the new cluster held.
-    pub held: Held,
+    pub baseline_usage: ResourceUsage,
 }
 
-impl Choices {
+impl RunParams {
     /// Draws them.
-    pub fn draw(options: &Options, able: &Able) -> Self {
+    pub fn from_seed(options: &ChaosOptions, capabilities: &HostCapabilities) -> Self {
         let rng = Rng::new(options.seed).fork("birth", 2);
-        let spaces = able.can(Need::Spaces) && !options.loopback;
-        let can = |class: &Class| {
-            class.why_not(able).is_none() && (spaces || !class.needs().contains(&Need::Spaces))
+        let use_namespaces = capabilities.has(Capability::NetworkNamespaces) && !options.loopback;
+        let is_supported = |class: &FaultClass| {
+            class.unsupported_reason(capabilities).is_none()
+                && (use_namespaces || !class.required_capabilities().contains(&Capability::NetworkNamespaces))
         };
-        let classes: Vec<Class> = options.classes.iter().copied().filter(can).collect();
+        let classes: Vec<FaultClass> = options.classes.iter().copied().filter(is_supported).collect();
         let pick = |rng: &Rng, from: &[u64]| rng.pick(from).copied().unwrap_or(1).to_string();
         let value_bytes = rng.pick(&[100, 100, 2000, 4000]).copied().unwrap_or(100);
         // Slow enough for faults to strike while shards move, and fast enough for a copy to catch up with the load.
-        let slow = (16 * 1024).max(32 * value_bytes);
+        let slow_move_rate = (16 * 1024).max(32 * value_bytes);
         let settings = vec![
             ("block_cache_bytes".to_owned(), (8 << 20).to_string()),
             // The load comes to some hundred entries of each group a second, and whoever is away for long shall need a snapshot.
             ("snapshot_log_entries".to_owned(), pick(&rng, &[200, 1000, 2000])),
             ("chunk_bytes".to_owned(), pick(&rng, &[1024, 16 * 1024, 1 << 20])),
-            ("move_bytes_per_second".to_owned(), pick(&rng, &[0, slow, 256 * 1024])),
+            ("move_bytes_per_second".to_owned(), pick(&rng, &[0, slow_move_rate, 256 * 1024])),
             ("bulk_bytes_min".to_owned(), pick(&rng, &[300, 1 << 20])),
         ];
         let groups = (1..=options.groups + 1).map(|gid| (gid, members(gid, options.nodes))).collect();
@@ -86,63 +87,68 @@ impl Choices {
             groups,
             settings,
             value_bytes,
-            spaces,
-            filters: spaces && able.can(Need::Packets),
-            disks: options.lying || classes.iter().any(|class| class.needs().contains(&Need::Disks)),
+            use_namespaces,
+            use_packet_filters: use_namespaces && capabilities.has(Capability::PacketFilters),
+            use_loop_disks: options.disable_fsync
+                || classes.iter().any(|class| class.required_capabilities().contains(&Capability::LoopDisks)),
             classes,
         }
     }
 
     /// For the record's first line.
-    pub fn run(&self, options: &Options) -> Run {
-        let mut choices = vec![
+    pub fn run_info(&self, options: &ChaosOptions) -> RunInfo {
+        let mut params = vec![
             ("nodes".to_owned(), options.nodes.to_string()),
             ("groups".to_owned(), format!("{:?}", self.groups)),
             ("shards".to_owned(), self.shards.to_string()),
             ("clients".to_owned(), options.clients.to_string()),
             ("rate".to_owned(), options.rate.to_string()),
             ("value_bytes".to_owned(), self.value_bytes.to_string()),
-            ("namespaces".to_owned(), self.spaces.to_string()),
-            ("disks".to_owned(), self.disks.to_string()),
+            ("namespaces".to_owned(), self.use_namespaces.to_string()),
+            ("disks".to_owned(), self.use_loop_disks.to_string()),
             (
                 "faults".to_owned(),
                 self.classes.iter().map(|class| class.name()).collect::<Vec<_>>().join(","),
             ),
         ];
-        choices.extend(self.settings.iter().cloned());
-        Run {
+        params.extend(self.settings.iter().cloned());
+        RunInfo {
             kind: "chaos".to_owned(),
             seed: Some(options.seed),
-            again: options.again(),
+            command: options.reproduce_command(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            choices: choices.into_iter().collect(),
+            params: params.into_iter().collect(),
         }
     }
 
     /// The load: each client sends its next operation when it has its answer, and there is about a key for each, so that
     /// they meet.
-    pub fn load(&self, options: &Options) -> Plan {
-        Plan {
+    pub fn load_plan(&self, options: &ChaosOptions) -> WorkloadOptions {
+        WorkloadOptions {
             clients: options.clients,
             append_keys: 2,
             shared_keys: 3,
             value_bytes: 8..self.value_bytes,
-            think: Duration::ZERO..Duration::ZERO,
+            think_time: Duration::ZERO..Duration::ZERO,
             rate: Some(options.rate),
-            ..Plan::new(options.seed)
+            ..WorkloadOptions::new(options.seed)
         }
     }
 
     /// The administrators.
-    pub fn admins(&self, options: &Options) -> AdminPlan {
+    pub fn admin_plan(&self, options: &ChaosOptions) -> AdminOptions {
         // Now and then only: a disk may be taken away once all replicas are where they belong.
         let weights = [4, 4, 12, 2];
-        AdminPlan { seed: options.seed, groups: self.groups.clone(), weights, ..AdminPlan::default() }
+        AdminOptions { seed: options.seed, groups: self.groups.clone(), weights, ..AdminOptions::default() }
     }
 
-    async fn ground(&self, tag: &Tag, nodes: u64) -> Result<Ground> {
+    async fn create_network(&self, tag: &RunTag, nodes: u64) -> Result<Network> {
         let nodes: Vec<u64> = (1..=nodes).collect();
-        if self.spaces { Ground::spaces(tag, &nodes).await } else { Ok(Ground::loopback()) }
+        if self.use_namespaces {
+            Network::with_namespaces(tag, &nodes).await
+        } else {
+            Ok(Network::loopback())
+        }
     }
 }
 
@@ -152,90 +158,95 @@ fn members(gid: u64, nodes: u64) -> Vec<u64> {
 }
 
 /// Starts a cluster and waits until it serves.
-pub(crate) async fn bear(options: &Options, choices: &Choices, tag: &Tag) -> Result<Born> {
-    let folder = tag.folder(&options.dir);
-    std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    let ground = choices.ground(tag, options.nodes).await?;
+pub(crate) async fn start_cluster(
+    options: &ChaosOptions,
+    params: &RunParams,
+    tag: &RunTag,
+) -> Result<RunningCluster> {
+    let dir = tag.run_dir(&options.dir);
+    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let network = params.create_network(tag, options.nodes).await?;
     let stopwatch = Stopwatch::start();
-    let record = options.record.clone().unwrap_or_else(|| folder.join("record.jsonl"));
-    let recorder = Arc::new(Recorder::create(&record, stopwatch.clone())?);
-    recorder.put(Line::Run(choices.run(options)));
-    let fleet = Fleet::start(&plan(options, choices, folder.clone()), ground).await?;
-    let (pictures, latest) = watch::channel(Picture::default());
-    let turn = Arc::default();
-    let watcher = |sink: Arc<Recorder>| Watcher {
+    let history_path = options.history_path.clone().unwrap_or_else(|| dir.join("record.jsonl"));
+    let recorder = Arc::new(HistoryRecorder::create(&history_path, stopwatch.clone())?);
+    recorder.put(HistoryLine::Run(params.run_info(options)));
+    let nodes = NodeSet::start(&node_set_options(options, params, dir.clone()), network).await?;
+    let (status_sender, latest) = watch::channel(ClusterStatus::default());
+    let poll_lock = Arc::default();
+    let poller = |sink: Arc<HistoryRecorder>| StatusPoller {
         env: Environment::real(),
-        addresses: fleet.addresses(),
+        addresses: nodes.addresses(),
         stopwatch: stopwatch.clone(),
         sink,
-        turn: Arc::clone(&turn),
+        poll_lock: Arc::clone(&poll_lock),
     };
-    let watching = tokio::spawn(watcher(recorder.clone()).run(pictures));
-    let site_options = ClientOptions::new(fleet.endpoints()).timeout(CALL_MAX);
+    let poller_task = tokio::spawn(poller(recorder.clone()).run(status_sender));
+    let client_options = ClientOptions::new(nodes.endpoints()).timeout(REQUEST_TIMEOUT);
     // Each client has connections of its own, so that they break apart.
-    let site = Site::new(site_options, |_| Environment::real(), stopwatch.clone(), recorder.clone());
-    let client = join(&site, &choices.groups[..choices.groups.len() - 1]).await?;
-    let watcher = watcher(recorder.clone());
-    let arena = Arena {
+    let client_factory =
+        WorkloadContext::new(client_options, |_| Environment::real(), stopwatch.clone(), recorder.clone());
+    let client = join_initial_groups(&client_factory, &params.groups[..params.groups.len() - 1]).await?;
+    let poller = poller(recorder.clone());
+    let ctx = RunContext {
         tag: tag.clone(),
-        fleet,
+        nodes,
         stopwatch,
-        filters: choices.filters,
-        pictures: latest,
+        use_packet_filters: params.use_packet_filters,
+        statuses: latest,
         recorder,
         env: Environment::real(),
         client,
-        site: site.clone(),
-        patience: options.patience,
+        client_factory: client_factory.clone(),
+        recovery_timeout: options.recovery_timeout,
         claimed: Arc::default(),
         keys: Mutex::default(),
     };
-    if !arena.wait_healthy(BIRTH_MAX).await {
-        let missing = arena.picture().healthy(&arena.fleet.ids()).err().unwrap_or_default();
-        bail!("the new cluster is not there after {BIRTH_MAX:?}: {missing}");
+    if !ctx.wait_healthy(BOOTSTRAP_TIMEOUT).await {
+        let missing = ctx.cluster_status().check_health(&ctx.nodes.ids()).err().unwrap_or_default();
+        bail!("the new cluster is not there after {BOOTSTRAP_TIMEOUT:?}: {missing}");
     }
-    let held = Held::most(&arena.fleet.held());
-    if options.lying {
-        lie(&arena).await?;
+    let baseline_usage = ResourceUsage::max_of(&ctx.nodes.resource_usage());
+    if options.disable_fsync {
+        disable_fsync(&ctx).await?;
     }
-    Ok(Born { arena, site, watcher, watching, folder, held })
+    Ok(RunningCluster { ctx, client_factory, poller, poller_task, dir, baseline_usage })
 }
 
-fn plan(options: &Options, choices: &Choices, folder: PathBuf) -> FleetPlan {
+fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) -> NodeSetOptions {
     let rng = Rng::new(u64::from(std::process::id()) ^ options.seed);
-    FleetPlan {
+    NodeSetOptions {
         binary: options.binary.clone(),
-        folder,
+        dir,
         nodes: options.nodes,
-        shards: choices.shards,
-        settings: choices.settings.clone(),
-        disks: choices.disks,
+        shards: params.shards,
+        settings: params.settings.clone(),
+        disks: params.use_loop_disks,
         cluster: format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64()),
     }
 }
 
 /// From now on, all disks lie: what is there is made durable, and no later sync does anything.
-async fn lie(arena: &Arena) -> Result<()> {
-    arena.fleet.set_variables(vec![("LD_PRELOAD".into(), lying_disk()?.into_os_string())]);
-    for node in arena.fleet.ids() {
-        arena.fleet.may_be_down(node);
-        arena.fleet.node(node)?.process.stop().await?;
-        if let Some(disk) = &arena.fleet.node(node)?.disk {
+async fn disable_fsync(ctx: &RunContext) -> Result<()> {
+    ctx.nodes.set_env_vars(vec![("LD_PRELOAD".into(), noop_fsync_library()?.into_os_string())]);
+    for node in ctx.nodes.ids() {
+        ctx.nodes.allow_exit(node);
+        ctx.nodes.node(node)?.process.stop().await?;
+        if let Some(disk) = &ctx.nodes.node(node)?.disk {
             disk.sync().await?;
         }
-        arena.start(node)?;
-        arena.fleet.listening(node).await?;
+        ctx.start_node(node)?;
+        ctx.nodes.wait_until_listening(node).await?;
     }
     Ok(())
 }
 
 /// Connects and joins the first groups, for as long as it takes the controller to be born.
-async fn join(site: &Site, groups: &[(u64, Vec<u64>)]) -> Result<Client> {
-    let until = Instant::now() + BIRTH_MAX;
+async fn join_initial_groups(client_factory: &WorkloadContext, groups: &[(u64, Vec<u64>)]) -> Result<Client> {
+    let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
     let client = loop {
-        match Box::pin(site.connect(u64::MAX)).await {
+        match Box::pin(client_factory.connect(u64::MAX)).await {
             Ok(client) => break client,
-            Err(error) if Instant::now() >= until => return Err(error).context("nobody could connect"),
+            Err(error) if Instant::now() >= deadline => return Err(error).context("nobody could connect"),
             Err(_) => sleep(Duration::from_millis(100)).await,
         }
     };
@@ -244,7 +255,7 @@ async fn join(site: &Site, groups: &[(u64, Vec<u64>)]) -> Result<Client> {
     loop {
         match client.admin().join(groups.clone()).await {
             Ok(_) => return Ok(client),
-            Err(error) if Instant::now() >= until => return Err(error).context("the first join"),
+            Err(error) if Instant::now() >= deadline => return Err(error).context("the first join"),
             // Not all nodes have announced themselves yet.
             Err(_) => sleep(Duration::from_millis(100)).await,
         }
@@ -256,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_spread_over_the_nodes() {
+    fn groups_are_spread_over_nodes() {
         assert_eq!(members(1, 5), [1, 2, 3]);
         assert_eq!(members(4, 5), [4, 5, 1]);
         assert_eq!(members(2, 3), [2, 3, 1]);

@@ -7,19 +7,19 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, running, violation};
-use crate::history::{JobView, View, Violation};
+use super::{Invariant, running_replicas, violation};
+use crate::history::{JobView, NodeView, Violation};
 
 /// What was seen of migrations: by id and revision, the state.
 #[derive(Default)]
-pub struct Jobs {
-    seen: BTreeMap<u64, BTreeMap<u64, String>>,
+pub struct JobStateOrder {
+    states: BTreeMap<u64, BTreeMap<u64, String>>,
 }
 
-impl Invariant for Jobs {
-    fn see(&mut self, view: &View) -> Vec<Violation> {
-        let jobs = running(view).flat_map(|(_, replica)| &replica.jobs);
-        jobs.filter_map(|job| self.one(job)).map(|what| violation("jobs", view, what)).collect()
+impl Invariant for JobStateOrder {
+    fn observe(&mut self, view: &NodeView) -> Vec<Violation> {
+        let jobs = running_replicas(view).flat_map(|(_, replica)| &replica.jobs);
+        jobs.filter_map(|job| self.check_job(job)).map(|message| violation("jobs", view, message)).collect()
     }
 }
 
@@ -32,53 +32,63 @@ fn is_terminal(state: &str) -> bool {
     rank(state) == 4
 }
 
-impl Jobs {
-    fn one(&mut self, job: &JobView) -> Option<String> {
-        let seen = self.seen.entry(job.id).or_default();
+impl JobStateOrder {
+    fn check_job(&mut self, job: &JobView) -> Option<String> {
+        let states = self.states.entry(job.id).or_default();
         let (id, state, revision) = (job.id, &job.state, job.revision);
-        let wrong = |other: u64, was: &str| {
-            format!("migration {id} is {state} at revision {revision} and {was} at revision {other}")
+        let conflict = |other: u64, other_state: &str| {
+            format!("migration {id} is {state} at revision {revision} and {other_state} at revision {other}")
         };
-        let before = seen.range(..=revision).next_back();
-        if let Some((other, was)) = before
-            && ((is_terminal(was) && was != state) || rank(was) > rank(state))
+        let before = states.range(..=revision).next_back();
+        if let Some((other, other_state)) = before
+            && ((is_terminal(other_state) && other_state != state) || rank(other_state) > rank(state))
         {
-            return Some(wrong(*other, was));
+            return Some(conflict(*other, other_state));
         }
-        if let Some((other, will)) = seen.range(revision..).next()
-            && ((is_terminal(state) && will != state) || rank(will) < rank(state))
+        if let Some((other, later_state)) = states.range(revision..).next()
+            && ((is_terminal(state) && later_state != state) || rank(later_state) < rank(state))
         {
-            return Some(wrong(*other, will));
+            return Some(conflict(*other, later_state));
         }
-        seen.insert(revision, state.clone());
+        states.insert(revision, state.clone());
         None
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{replica, told, view};
+    use super::super::fixture::{replica, view, violation_messages};
     use super::*;
     use crate::history::ReplicaView;
 
-    fn at(revision: u64, state: &str) -> View {
+    fn at(revision: u64, state: &str) -> NodeView {
         let job = JobView { id: 7, state: state.to_owned(), revision, ..JobView::default() };
         view(ReplicaView { gid: 0, jobs: vec![job], ..replica() })
     }
 
     #[test]
-    fn views_of_any_moment_agree() {
+    fn out_of_order_views_pass() {
         let views = [at(9, "cancelled"), at(3, "setup"), at(5, "dump"), at(4, "dump"), at(12, "cancelled")];
-        assert_eq!(told(Jobs::default(), &views), "");
+        assert_eq!(violation_messages(JobStateOrder::default(), &views), "");
     }
 
     #[test]
-    fn what_leaves_a_terminal_state_is_found() {
+    fn job_state_regression_is_detected() {
         assert!(
-            told(Jobs::default(), &[at(4, "cancelled"), at(6, "done")]).contains("is done at revision 6")
+            violation_messages(JobStateOrder::default(), &[at(4, "cancelled"), at(6, "done")])
+                .contains("is done at revision 6")
         );
-        assert!(told(Jobs::default(), &[at(6, "dump"), at(4, "error")]).contains("dump at revision 6"));
-        assert!(told(Jobs::default(), &[at(6, "error"), at(6, "cancelled")]).contains("error at revision 6"));
-        assert!(told(Jobs::default(), &[at(6, "upload"), at(8, "dump")]).contains("upload at revision 6"));
+        assert!(
+            violation_messages(JobStateOrder::default(), &[at(6, "dump"), at(4, "error")])
+                .contains("dump at revision 6")
+        );
+        assert!(
+            violation_messages(JobStateOrder::default(), &[at(6, "error"), at(6, "cancelled")])
+                .contains("error at revision 6")
+        );
+        assert!(
+            violation_messages(JobStateOrder::default(), &[at(6, "upload"), at(8, "dump")])
+                .contains("upload at revision 6")
+        );
     }
 }

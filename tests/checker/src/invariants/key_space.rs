@@ -7,42 +7,44 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::{ReplicaView, View};
+use crate::history::{NodeView, ReplicaView};
 
 /// What is wrong, in words; nothing: it holds. `owners` has one group for each shard, 0 for one that has none.
-pub fn check<'a>(views: impl IntoIterator<Item = &'a View>, owners: &[u64]) -> Vec<String> {
+pub fn check<'a>(views: impl IntoIterator<Item = &'a NodeView>, owners: &[u64]) -> Vec<String> {
     let groups = leaders(views);
-    let mut found = Vec::new();
+    let mut problems = Vec::new();
     let mut served: BTreeMap<u32, BTreeSet<u64>> = BTreeMap::new();
     for (gid, replica) in &groups {
-        if replica.debts > 0 {
-            found.push(format!("group {gid} still owes {} deletions", replica.debts));
+        if replica.pending_source_gcs > 0 {
+            problems.push(format!("group {gid} still owes {} deletions", replica.pending_source_gcs));
         }
         for shard in &replica.shards {
             if shard.phase == "serving" {
                 served.entry(shard.shard).or_default().insert(*gid);
             } else {
-                found.push(format!("group {gid} still has shard {} as {}", shard.shard, shard.phase));
+                problems.push(format!("group {gid} still has shard {} as {}", shard.shard, shard.phase));
             }
         }
     }
     for (shard, owner) in (0..).zip(owners) {
-        let by: Vec<u64> = served.remove(&shard).unwrap_or_default().into_iter().collect();
-        match (by.as_slice(), owner) {
+        let serving_groups: Vec<u64> = served.remove(&shard).unwrap_or_default().into_iter().collect();
+        match (serving_groups.as_slice(), owner) {
             ([], 0) => {}
-            ([], owner) => found.push(format!("nobody serves shard {shard}, which belongs to group {owner}")),
-            ([one], owner) if one == owner => {}
-            (by, owner) => {
-                found.push(format!("groups {by:?} serve shard {shard}, which belongs to group {owner}"))
+            ([], owner) => {
+                problems.push(format!("nobody serves shard {shard}, which belongs to group {owner}"))
             }
+            ([gid], owner) if gid == owner => {}
+            (serving_groups, owner) => problems.push(format!(
+                "groups {serving_groups:?} serve shard {shard}, which belongs to group {owner}"
+            )),
         }
     }
-    found.extend(served.keys().map(|shard| format!("shard {shard} is served and does not exist")));
-    found
+    problems.extend(served.keys().map(|shard| format!("shard {shard} is served and does not exist")));
+    problems
 }
 
 /// What each group's leader says, the one of the greatest term if several believe to lead.
-fn leaders<'a>(views: impl IntoIterator<Item = &'a View>) -> BTreeMap<u64, &'a ReplicaView> {
+fn leaders<'a>(views: impl IntoIterator<Item = &'a NodeView>) -> BTreeMap<u64, &'a ReplicaView> {
     let mut leaders: BTreeMap<u64, &ReplicaView> = BTreeMap::new();
     let all = views.into_iter().flat_map(|view| view.replicas.iter().flatten());
     for replica in all.filter(|replica| replica.gid != 0 && replica.role == "leader") {
@@ -61,37 +63,37 @@ mod tests {
     use super::*;
     use crate::history::ShardView;
 
-    fn group(gid: u64, shards: Vec<ShardView>) -> View {
+    fn group(gid: u64, shards: Vec<ShardView>) -> NodeView {
         view(ReplicaView { gid, member: gid, shards, ..replica() })
     }
 
     #[test]
-    fn a_whole_key_space_is_left_in_peace() {
-        let one = group(1, vec![shard(0, "serving", 3), shard(2, "serving", 3)]);
-        let two = group(2, vec![shard(1, "serving", 3)]);
+    fn complete_key_space_passes() {
+        let first = group(1, vec![shard(0, "serving", 3), shard(2, "serving", 3)]);
+        let second = group(2, vec![shard(1, "serving", 3)]);
         let old = view(ReplicaView { term: 1, shards: vec![shard(1, "serving", 2)], ..replica() });
-        assert_eq!(check([&one, &two, &old], &[1, 2, 1, 0]), Vec::<String>::new());
+        assert_eq!(check([&first, &second, &old], &[1, 2, 1, 0]), Vec::<String>::new());
     }
 
     #[test]
-    fn saboteurs_are_found() {
+    fn missing_duplicate_and_leftover_shards_are_detected() {
         let whole = || vec![shard(0, "serving", 3), shard(1, "serving", 3)];
-        let words = |views: &[View], owners: &[u64]| check(views, owners).join("; ");
-        assert!(words(&[group(1, whole())], &[1, 1, 1]).contains("nobody serves shard 2"));
+        let problems = |views: &[NodeView], owners: &[u64]| check(views, owners).join("; ");
+        assert!(problems(&[group(1, whole())], &[1, 1, 1]).contains("nobody serves shard 2"));
         assert!(
-            words(&[group(1, whole()), group(2, vec![shard(1, "serving", 3)])], &[1, 1])
+            problems(&[group(1, whole()), group(2, vec![shard(1, "serving", 3)])], &[1, 1])
                 .contains("groups [1, 2] serve shard 1")
         );
         assert!(
-            words(&[group(1, whole())], &[1, 2])
+            problems(&[group(1, whole())], &[1, 2])
                 .contains("groups [1] serve shard 1, which belongs to group 2")
         );
         assert!(
-            words(&[group(1, whole()), group(2, vec![shard(1, "sealed", 3)])], &[1, 1])
+            problems(&[group(1, whole()), group(2, vec![shard(1, "sealed", 3)])], &[1, 1])
                 .contains("group 2 still has shard 1 as sealed")
         );
-        assert!(words(&[group(1, whole())], &[1]).contains("shard 1 is served and does not exist"));
-        let debtor = view(ReplicaView { debts: 2, shards: whole(), ..replica() });
-        assert!(words(&[debtor], &[1, 1]).contains("owes 2 deletions"));
+        assert!(problems(&[group(1, whole())], &[1]).contains("shard 1 is served and does not exist"));
+        let pending_gc = view(ReplicaView { pending_source_gcs: 2, shards: whole(), ..replica() });
+        assert!(problems(&[pending_gc], &[1, 1]).contains("owes 2 deletions"));
     }
 }

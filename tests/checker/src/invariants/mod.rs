@@ -13,47 +13,47 @@
 //! A view is what a node said at one moment; views of two nodes are of two moments, and a follower's may be old. So
 //! nothing here compares two nodes "now": it compares what cannot differ at any two moments.
 //!
-//! I11 (a dump is one linearizable cut) is judged by `cut` when a dump was read back; its parts that views can violate by
-//! `freezes` and `jobs`. I8 (gaps of shards that do not move) is read off the whole record by `gaps`. I13: `leaks` judges what
+//! I11 (a dump is one linearizable cut) is judged by `dump_consistency` when a dump was read back; its parts that views can violate by
+//! `freezes` and `jobs`. I8 (gaps of shards that do not move) is read off the whole record by `availability`. I13: `leaks` judges what
 //! is left when all is quiet; panics are seen by whoever runs the processes.
 
-pub mod bounds;
+pub mod availability;
 mod commits;
-mod configs;
-pub mod converged;
-pub mod cut;
-mod digests;
+mod config_order;
+pub mod convergence;
+pub mod dump_consistency;
+mod election_safety;
 mod freezes;
-pub mod gaps;
 mod jobs;
 pub mod key_space;
-mod leaders;
 pub mod leaks;
 pub mod non_vacuity;
-mod owners;
+mod replica_consistency;
+pub mod resource_bounds;
+mod single_owner;
 mod terms;
 
-pub use commits::Commits;
-pub use configs::Configs;
-pub use digests::Digests;
-pub use freezes::Freezes;
-pub use jobs::Jobs;
-pub use leaders::Leaders;
-pub use owners::Owners;
-pub use terms::Terms;
+pub use commits::CommitMonotonicity;
+pub use config_order::ConfigOrder;
+pub use election_safety::ElectionSafety;
+pub use freezes::FreezeSafety;
+pub use jobs::JobStateOrder;
+pub use replica_consistency::ReplicaConsistency;
+pub use single_owner::SingleOwner;
+pub use terms::TermMonotonicity;
 
-use crate::history::{ReplicaView, View, Violation};
+use crate::history::{NodeView, ReplicaView, Violation};
 
 /// Something that must hold.
 pub trait Invariant: Send {
     /// What a node says of itself.
-    fn see(&mut self, view: &View) -> Vec<Violation>;
+    fn observe(&mut self, view: &NodeView) -> Vec<Violation>;
 
     /// A node was started again: what it keeps in memory only may be older than before.
-    fn restarted(&mut self, _node: u64) {}
+    fn on_restart(&mut self, _node: u64) {}
 
     /// A node was given an old copy of its disk: also what it had on disk may be older than before.
-    fn forgot(&mut self, _node: u64) {}
+    fn on_disk_rollback(&mut self, _node: u64) {}
 }
 
 /// All invariants that views alone can violate.
@@ -64,14 +64,14 @@ pub struct Invariants {
 impl Default for Invariants {
     fn default() -> Self {
         let all: Vec<Box<dyn Invariant>> = vec![
-            Box::new(Owners::default()),
-            Box::new(Configs::default()),
-            Box::new(Digests::default()),
-            Box::new(Terms::default()),
-            Box::new(Leaders::default()),
-            Box::new(Commits::default()),
-            Box::new(Freezes::default()),
-            Box::new(Jobs::default()),
+            Box::new(SingleOwner::default()),
+            Box::new(ConfigOrder::default()),
+            Box::new(ReplicaConsistency::default()),
+            Box::new(TermMonotonicity::default()),
+            Box::new(ElectionSafety::default()),
+            Box::new(CommitMonotonicity::default()),
+            Box::new(FreezeSafety::default()),
+            Box::new(JobStateOrder::default()),
         ];
         Self { all }
     }
@@ -79,43 +79,43 @@ impl Default for Invariants {
 
 impl Invariants {
     /// Shows a view to all.
-    pub fn see(&mut self, view: &View) -> Vec<Violation> {
-        self.all.iter_mut().flat_map(|one| one.see(view)).collect()
+    pub fn observe(&mut self, view: &NodeView) -> Vec<Violation> {
+        self.all.iter_mut().flat_map(|invariant| invariant.observe(view)).collect()
     }
 
     /// Tells all that a node was started again. To be called before the first view after it.
-    pub fn restarted(&mut self, node: u64) {
-        self.all.iter_mut().for_each(|one| one.restarted(node));
+    pub fn on_restart(&mut self, node: u64) {
+        self.all.iter_mut().for_each(|invariant| invariant.on_restart(node));
     }
 
     /// Tells all that a node was given an old copy of its disk. To be called before it is started on it.
-    pub fn forgot(&mut self, node: u64) {
-        self.all.iter_mut().for_each(|one| one.forgot(node));
+    pub fn on_disk_rollback(&mut self, node: u64) {
+        self.all.iter_mut().for_each(|invariant| invariant.on_disk_rollback(node));
     }
 }
 
 /// A replica, wherever it runs: member numbers are never used twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Member {
+struct ReplicaId {
     gid: u64,
     incarnation: u64,
     member: u64,
 }
 
 /// The replicas that run, with who they are. One that could not be opened says nothing of itself but its group.
-fn running(view: &View) -> impl Iterator<Item = (Member, &ReplicaView)> {
+fn running_replicas(view: &NodeView) -> impl Iterator<Item = (ReplicaId, &ReplicaView)> {
     let opened = view.replicas.iter().flatten();
     let opened = opened.filter(|replica| replica.member != 0 && replica.role != "starting");
     opened.map(|replica| {
-        (Member { gid: replica.gid, incarnation: replica.incarnation, member: replica.member }, replica)
+        (ReplicaId { gid: replica.gid, incarnation: replica.incarnation, member: replica.member }, replica)
     })
 }
 
-fn violation(by: &str, view: &View, what: String) -> Violation {
-    Violation { at_ns: view.at_ns, by: by.to_owned(), what, key: None }
+fn violation(check: &str, view: &NodeView, message: String) -> Violation {
+    Violation { at_ns: view.at_ns, check: check.to_owned(), message, key: None }
 }
 
-impl std::fmt::Display for Member {
+impl std::fmt::Display for ReplicaId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.gid {
             0 => write!(f, "member {} of the controller", self.member),
@@ -153,21 +153,21 @@ mod fixture {
     }
 
     /// Node 1 says this of its one replica.
-    pub(crate) fn view(replica: ReplicaView) -> View {
-        of_node(1, vec![replica])
+    pub(crate) fn view(replica: ReplicaView) -> NodeView {
+        node_view(1, vec![replica])
     }
 
-    pub(crate) fn of_node(node: u64, replicas: Vec<ReplicaView>) -> View {
-        View { at_ns: 1_000, node, replicas: Some(replicas) }
+    pub(crate) fn node_view(node: u64, replicas: Vec<ReplicaView>) -> NodeView {
+        NodeView { at_ns: 1_000, node, replicas: Some(replicas) }
     }
 
     /// What it says of these views in turn, in one text.
-    pub(crate) fn told(mut invariant: impl Invariant, views: &[View]) -> String {
-        views.iter().flat_map(|view| invariant.see(view)).map(|violation| violation.what).collect()
+    pub(crate) fn violation_messages(mut invariant: impl Invariant, views: &[NodeView]) -> String {
+        views.iter().flat_map(|view| invariant.observe(view)).map(|violation| violation.message).collect()
     }
 
     #[test]
-    fn all_together_leave_an_honest_cluster_in_peace() {
+    fn healthy_cluster_passes_all_invariants() {
         let mut all = Invariants::default();
         let other = ReplicaView {
             member: 12,
@@ -176,12 +176,12 @@ mod fixture {
             digest: Some(6),
             ..replica()
         };
-        assert_eq!(all.see(&view(replica())), []);
-        assert_eq!(all.see(&of_node(2, vec![other])), []);
-        assert_eq!(all.see(&View { at_ns: 0, node: 1, replicas: None }), []);
+        assert_eq!(all.observe(&view(replica())), []);
+        assert_eq!(all.observe(&node_view(2, vec![other])), []);
+        assert_eq!(all.observe(&NodeView { at_ns: 0, node: 1, replicas: None }), []);
         let unopened = ReplicaView { gid: 1, role: "stopped".to_owned(), ..ReplicaView::default() };
-        assert_eq!(all.see(&view(unopened)), []);
+        assert_eq!(all.observe(&view(unopened)), []);
         let broken = ReplicaView { term: 4, ..replica() };
-        assert_eq!(all.see(&view(broken)).len(), 1);
+        assert_eq!(all.observe(&view(broken)).len(), 1);
     }
 }

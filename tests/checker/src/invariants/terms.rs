@@ -8,96 +8,107 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Member, running, violation};
-use crate::history::{View, Violation};
+use super::{Invariant, ReplicaId, running_replicas, violation};
+use crate::history::{NodeView, Violation};
 
 /// The latest term in which each replica led.
 #[derive(Default)]
-pub struct Terms {
-    members: BTreeMap<Member, Seen>,
+pub struct TermMonotonicity {
+    members: BTreeMap<ReplicaId, TermState>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Seen {
+struct TermState {
     node: u64,
-    opening: u64,
+    open_id: u64,
     latest: u64,
     /// The latest term in which it led.
-    led: u64,
+    last_led: u64,
 }
 
-impl Invariant for Terms {
-    fn see(&mut self, view: &View) -> Vec<Violation> {
-        let mut found = Vec::new();
-        for (member, replica) in running(view) {
-            let seen = self.members.entry(member).or_default();
-            if replica.opening != seen.opening {
-                (seen.opening, seen.latest) = (replica.opening, seen.led);
+impl Invariant for TermMonotonicity {
+    fn observe(&mut self, view: &NodeView) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        for (member, replica) in running_replicas(view) {
+            let state = self.members.entry(member).or_default();
+            if replica.open_id != state.open_id {
+                (state.open_id, state.latest) = (replica.open_id, state.last_led);
             }
-            if replica.term < seen.latest {
-                let what = format!("the term of {member} went back from {} to {}", seen.latest, replica.term);
-                found.push(violation("terms", view, what));
+            if replica.term < state.latest {
+                let message =
+                    format!("the term of {member} went back from {} to {}", state.latest, replica.term);
+                violations.push(violation("terms", view, message));
             }
-            (seen.node, seen.latest) = (view.node, replica.term);
+            (state.node, state.latest) = (view.node, replica.term);
             if replica.role == "leader" {
-                seen.led = replica.term;
+                state.last_led = replica.term;
             }
         }
-        found
+        violations
     }
 
-    fn restarted(&mut self, node: u64) {
-        let here = self.members.values_mut().filter(|seen| seen.node == node);
-        here.for_each(|seen| seen.latest = seen.led);
+    fn on_restart(&mut self, node: u64) {
+        let on_node = self.members.values_mut().filter(|state| state.node == node);
+        on_node.for_each(|state| state.latest = state.last_led);
     }
 
-    fn forgot(&mut self, node: u64) {
-        self.members.retain(|_, seen| seen.node != node);
+    fn on_disk_rollback(&mut self, node: u64) {
+        self.members.retain(|_, state| state.node != node);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{replica, told, view};
+    use super::super::fixture::{replica, view, violation_messages};
     use super::*;
     use crate::history::ReplicaView;
 
-    fn at(term: u64, role: &str) -> View {
+    fn at(term: u64, role: &str) -> NodeView {
         view(ReplicaView { term, role: role.to_owned(), ..replica() })
     }
 
     #[test]
-    fn a_term_that_goes_back_is_found() {
-        assert_eq!(told(Terms::default(), &[at(3, "leader"), at(3, "follower"), at(7, "candidate")]), "");
-        let down = View { at_ns: 0, node: 1, replicas: None };
-        let told = told(Terms::default(), &[at(3, "follower"), down, at(2, "follower")]);
-        assert!(told.contains("went back from 3 to 2"));
+    fn term_regression_is_detected() {
+        assert_eq!(
+            violation_messages(
+                TermMonotonicity::default(),
+                &[at(3, "leader"), at(3, "follower"), at(7, "candidate")]
+            ),
+            ""
+        );
+        let down = NodeView { at_ns: 0, node: 1, replicas: None };
+        let messages =
+            violation_messages(TermMonotonicity::default(), &[at(3, "follower"), down, at(2, "follower")]);
+        assert!(messages.contains("went back from 3 to 2"));
     }
 
     #[test]
-    fn a_restart_takes_back_what_was_not_acted_on_and_nothing_else() {
-        let after = |before: View, after: View| {
-            let mut terms = Terms::default();
-            terms.see(&before);
-            terms.restarted(1);
-            terms.see(&after).len()
+    fn restart_may_only_lose_unpersisted_term() {
+        let after = |before: NodeView, after: NodeView| {
+            let mut terms = TermMonotonicity::default();
+            terms.observe(&before);
+            terms.on_restart(1);
+            terms.observe(&after).len()
         };
         assert_eq!(after(at(3, "candidate"), at(2, "follower")), 0, "the vote had not reached the disk");
-        let again =
-            |term, opening| view(ReplicaView { term, opening, role: "follower".to_owned(), ..replica() });
-        assert_eq!(told(Terms::default(), &[again(3, 1), again(2, 2)]), "");
-        assert!(told(Terms::default(), &[at(3, "leader"), again(2, 2)]).contains("went back from 3 to 2"));
+        let reopened =
+            |term, open_id| view(ReplicaView { term, open_id, role: "follower".to_owned(), ..replica() });
+        assert_eq!(violation_messages(TermMonotonicity::default(), &[reopened(3, 1), reopened(2, 2)]), "");
+        assert!(
+            violation_messages(TermMonotonicity::default(), &[at(3, "leader"), reopened(2, 2)])
+                .contains("went back from 3 to 2")
+        );
         assert_eq!(after(at(3, "leader"), at(2, "follower")), 1, "nobody leads before its vote is on disk");
     }
 
     #[test]
-    fn an_old_copy_of_a_disk_holds_an_old_term() {
-        let told = |node| {
-            let mut terms = Terms::default();
-            terms.see(&at(3, "leader"));
-            terms.forgot(node);
-            terms.see(&at(2, "follower")).len()
+    fn disk_rollback_may_restore_old_term() {
+        let violation_count = |node| {
+            let mut terms = TermMonotonicity::default();
+            terms.observe(&at(3, "leader"));
+            terms.on_disk_rollback(node);
+            terms.observe(&at(2, "follower")).len()
         };
-        assert_eq!((told(1), told(2)), (0, 1), "of that node only");
+        assert_eq!((violation_count(1), violation_count(2)), (0, 1), "of that node only");
     }
 }

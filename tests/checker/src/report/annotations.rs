@@ -5,21 +5,21 @@
 
 use serde::Serialize;
 
-use super::gathered::Gathered;
-use super::html::shortened;
-use super::lanes::Lanes;
+use super::html::truncate;
+use super::sorted_history::SortedHistory;
 use super::time::ms;
+use super::timeline::Timeline;
 use crate::history::Event;
 
 /// More marks of a kind than these are left out, the last first.
-const MARKS_MAX: usize = 2_000;
+const ANNOTATIONS_PER_KIND_MAX: usize = 2_000;
 /// Characters of a mark's detail that are kept.
-const DETAIL_MAX: usize = 200;
+const DETAIL_CHARS_MAX: usize = 200;
 
 /// What a mark is about, as far as its colour goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Kind {
+enum AnnotationKind {
     Election,
     Move,
     Other,
@@ -27,9 +27,9 @@ enum Kind {
 
 /// One mark.
 #[derive(Serialize)]
-pub(super) struct Mark {
+pub(super) struct Annotation {
     at: f64,
-    kind: Kind,
+    kind: AnnotationKind,
     name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<u64>,
@@ -42,64 +42,64 @@ pub(super) struct Mark {
 }
 
 /// All marks, in the order of time.
-pub(super) fn marks(all: &Gathered<'_>, lanes: &Lanes) -> Vec<Mark> {
-    let mut marks: Vec<Mark> = all.events.iter().map(|event| recorded(event)).collect();
-    if !marks.iter().any(|mark| mark.kind == Kind::Election) {
-        marks.extend(lanes.elections().into_iter().map(elected));
+pub(super) fn annotations(history: &SortedHistory<'_>, timeline: &Timeline) -> Vec<Annotation> {
+    let mut annotations: Vec<Annotation> = history.events.iter().map(|event| from_event(event)).collect();
+    if !annotations.iter().any(|annotation| annotation.kind == AnnotationKind::Election) {
+        annotations.extend(timeline.elections().into_iter().map(inferred_election));
     }
-    if !marks.iter().any(|mark| mark.name == "moved") {
-        marks.extend(lanes.changes().into_iter().map(moved));
+    if !annotations.iter().any(|annotation| annotation.name == "moved") {
+        annotations.extend(timeline.owner_changes().into_iter().map(inferred_move));
     }
-    marks.sort_by(|a, b| a.at.total_cmp(&b.at));
-    let mut left = [MARKS_MAX; 3];
-    marks.retain(|mark| {
-        let left = &mut left[mark.kind as usize];
-        *left = left.saturating_sub(1);
-        *left > 0
+    annotations.sort_by(|a, b| a.at.total_cmp(&b.at));
+    let mut remaining = [ANNOTATIONS_PER_KIND_MAX; 3];
+    annotations.retain(|annotation| {
+        let remaining = &mut remaining[annotation.kind as usize];
+        *remaining = remaining.saturating_sub(1);
+        *remaining > 0
     });
-    marks
+    annotations
 }
 
-fn recorded(event: &Event) -> Mark {
+fn from_event(event: &Event) -> Annotation {
     let Event { at_ns, name, node, gid, shard, detail } = event;
-    let starts = |words: &[&str]| words.iter().any(|word| name.starts_with(word));
+    let starts = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
     let kind = if name.contains("elect") {
-        Kind::Election
+        AnnotationKind::Election
     } else if starts(&["move", "seal", "join", "leave", "pull", "adopt"]) {
-        Kind::Move
+        AnnotationKind::Move
     } else {
-        Kind::Other
+        AnnotationKind::Other
     };
-    let detail = shortened(detail, DETAIL_MAX);
-    Mark { at: ms(*at_ns), kind, name: name.clone(), node: *node, gid: *gid, shard: *shard, detail }
+    let detail = truncate(detail, DETAIL_CHARS_MAX);
+    Annotation { at: ms(*at_ns), kind, name: name.clone(), node: *node, gid: *gid, shard: *shard, detail }
 }
 
-fn elected((at, node, gid, term): (f64, u64, u64, u64)) -> Mark {
+fn inferred_election((at, node, gid, term): (f64, u64, u64, u64)) -> Annotation {
     let detail = format!("term {term}; first seen here, it happened a little earlier");
-    let (kind, name) = (Kind::Election, "elected".to_owned());
-    Mark { at, kind, name, node: Some(node), gid: Some(gid), shard: None, detail }
+    let (kind, name) = (AnnotationKind::Election, "elected".to_owned());
+    Annotation { at, kind, name, node: Some(node), gid: Some(gid), shard: None, detail }
 }
 
-fn moved((at, shard, gid): (f64, u32, u64)) -> Mark {
+fn inferred_move((at, shard, gid): (f64, u32, u64)) -> Annotation {
     let detail = "first seen here, it happened a little earlier".to_owned();
-    let (kind, name) = (Kind::Move, "moved".to_owned());
-    Mark { at, kind, name, node: None, gid: Some(gid), shard: Some(shard), detail }
+    let (kind, name) = (AnnotationKind::Move, "moved".to_owned());
+    Annotation { at, kind, name, node: None, gid: Some(gid), shard: Some(shard), detail }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Line, ReplicaView, ShardView, View};
+    use crate::history::{HistoryLine, NodeView, ReplicaView, ShardView};
 
-    fn view(at_ns: u64, gid: u64, role: &str, term: u64, phase: &str) -> Line {
+    fn view(at_ns: u64, gid: u64, role: &str, term: u64, phase: &str) -> HistoryLine {
         let shard = ShardView { phase: phase.into(), config: term, ..ShardView::default() };
         let replica =
             ReplicaView { gid, role: role.into(), term, shards: vec![shard], ..ReplicaView::default() };
-        Line::View(View { at_ns, node: gid, replicas: Some(vec![replica]) })
+        HistoryLine::View(NodeView { at_ns, node: gid, replicas: Some(vec![replica]) })
     }
 
     #[test]
-    fn what_was_not_recorded_is_taken_from_the_lanes() {
+    fn missing_events_are_inferred_from_timeline() {
         let mut lines = vec![
             view(1_000, 1, "leader", 1, "serving"),
             view(2_000, 2, "leader", 7, "absent"),
@@ -108,12 +108,15 @@ mod tests {
             view(5_000, 1, "leader", 2, "absent"),
         ];
         lines.push(view(9_000, 1, "leader", 2, "absent"));
-        let told = |lines: &[Line]| -> Vec<(f64, String)> {
-            let all = Gathered::new(lines);
-            marks(&all, &Lanes::new(&all)).into_iter().map(|mark| (mark.at, mark.name)).collect()
+        let summarize = |lines: &[HistoryLine]| -> Vec<(f64, String)> {
+            let history = SortedHistory::new(lines);
+            annotations(&history, &Timeline::new(&history))
+                .into_iter()
+                .map(|annotation| (annotation.at, annotation.name))
+                .collect()
         };
-        let wanted = [(0.001, "elected"), (0.002, "elected"), (0.004, "moved"), (0.005, "elected")];
-        assert_eq!(told(&lines), wanted.map(|(at, name)| (at, name.to_owned())));
+        let expected = [(0.001, "elected"), (0.002, "elected"), (0.004, "moved"), (0.005, "elected")];
+        assert_eq!(summarize(&lines), expected.map(|(at, name)| (at, name.to_owned())));
         let event = Event {
             at_ns: 7_000,
             name: "elected".into(),
@@ -122,7 +125,7 @@ mod tests {
             shard: None,
             detail: String::new(),
         };
-        lines.push(Line::Event(event));
-        assert_eq!(told(&lines).iter().filter(|(_, name)| name == "elected").count(), 1);
+        lines.push(HistoryLine::Event(event));
+        assert_eq!(summarize(&lines).iter().filter(|(_, name)| name == "elected").count(), 1);
     }
 }

@@ -5,31 +5,31 @@
 
 use serde::Serialize;
 
-use super::gathered::Gathered;
-use super::html::shortened;
-use super::time::{duration, moment, ms};
+use super::html::truncate;
+use super::sorted_history::SortedHistory;
+use super::time::{duration, ms, timestamp};
 use super::traffic::latency;
-use crate::history::{Action, Answer, Expected, Operation, Outcome, Text};
+use crate::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation};
 
 /// More keys than these are only named.
 const KEYS_MAX: usize = 4;
 /// Operations of one key that are drawn, around the impossible one.
 const OPERATIONS_MAX: usize = 240;
 /// Characters of a value that are kept; its end tells more than its beginning.
-const VALUE_HEAD: usize = 14;
-const VALUE_TAIL: usize = 34;
+const VALUE_HEAD_CHARS: usize = 14;
+const VALUE_TAIL_CHARS: usize = 34;
 /// So many equal characters in a row are padding.
 const PADDING_MIN: usize = 5;
 /// Characters of a reason that are kept.
-const WHY_MAX: usize = 400;
+const REASON_CHARS_MAX: usize = 400;
 
 /// One key with what was found wrong about it.
 #[derive(Serialize)]
-pub(super) struct Offence {
+pub(super) struct Counterexample {
     key: String,
     shard: Option<u32>,
-    found: Vec<Finding>,
-    operations: Vec<Bar>,
+    findings: Vec<Finding>,
+    operations: Vec<OperationBar>,
     /// Operations before and after those that are drawn.
     before: usize,
     after: usize,
@@ -38,13 +38,13 @@ pub(super) struct Offence {
 #[derive(Serialize)]
 struct Finding {
     at: f64,
-    by: String,
-    why: String,
+    check: String,
+    reason: String,
 }
 
 /// One operation.
 #[derive(Serialize)]
-struct Bar {
+struct OperationBar {
     client: u64,
     called: f64,
     /// None: it never returned.
@@ -54,28 +54,28 @@ struct Bar {
     /// In a word or two.
     label: String,
     /// In full.
-    words: String,
+    description: String,
     /// Whether it is impossible.
     impossible: bool,
 }
 
 /// The stories of the first keys about which something was found wrong.
-pub(super) fn offences(all: &Gathered<'_>) -> Vec<Offence> {
-    let mut keys: Vec<&Text> = Vec::new();
-    for key in all.violations.iter().filter_map(|violation| violation.key.as_ref()) {
+pub(super) fn counterexamples(history: &SortedHistory<'_>) -> Vec<Counterexample> {
+    let mut keys: Vec<&ByteString> = Vec::new();
+    for key in history.violations.iter().filter_map(|violation| violation.key.as_ref()) {
         if !keys.contains(&key) && keys.len() < KEYS_MAX {
             keys.push(key);
         }
     }
-    keys.into_iter().map(|key| offence(all, key)).collect()
+    keys.into_iter().map(|key| counterexample(history, key)).collect()
 }
 
-fn offence(all: &Gathered<'_>, key: &Text) -> Offence {
-    let mine = all.violations.iter().filter(|violation| violation.key.as_ref() == Some(key));
-    let stamps: Vec<u64> = mine.clone().map(|violation| violation.at_ns).collect();
-    let operations: Vec<_> = all.operations.iter().filter(|operation| operation.key == *key).collect();
-    let marked = |operation: &Operation| stamps.contains(&ended(operation));
-    let first = stamps.first().copied().unwrap_or_default();
+fn counterexample(history: &SortedHistory<'_>, key: &ByteString) -> Counterexample {
+    let violations = history.violations.iter().filter(|violation| violation.key.as_ref() == Some(key));
+    let timestamps: Vec<u64> = violations.clone().map(|violation| violation.at_ns).collect();
+    let operations: Vec<_> = history.operations.iter().filter(|operation| operation.key == *key).collect();
+    let marked = |operation: &Operation| timestamps.contains(&end_ns(operation));
+    let first = timestamps.first().copied().unwrap_or_default();
     let middle = operations
         .iter()
         .position(|operation| marked(operation))
@@ -83,11 +83,12 @@ fn offence(all: &Gathered<'_>, key: &Text) -> Offence {
     let last_start = operations.len().saturating_sub(OPERATIONS_MAX);
     let from = middle.saturating_sub(OPERATIONS_MAX / 2).min(last_start);
     let to = (from + OPERATIONS_MAX).min(operations.len());
-    let found = mine.map(|v| Finding { at: ms(v.at_ns), by: v.by.clone(), why: headline(&v.what) });
-    Offence {
+    let found =
+        violations.map(|v| Finding { at: ms(v.at_ns), check: v.check.clone(), reason: headline(&v.message) });
+    Counterexample {
         key: key.to_string(),
-        shard: all.shards.is_some().then(|| all.shard_of(key)),
-        found: found.collect(),
+        shard: history.shards.is_some().then(|| history.shard_of(key)),
+        findings: found.collect(),
         operations: operations[from..to].iter().map(|operation| bar(operation, marked(operation))).collect(),
         before: from,
         after: operations.len() - to,
@@ -95,50 +96,50 @@ fn offence(all: &Gathered<'_>, key: &Text) -> Offence {
 }
 
 /// The first line: the page shows the whole above, and what follows here as bars.
-fn headline(what: &str) -> String {
-    shortened(what.lines().next().unwrap_or_default().trim_end_matches(':'), WHY_MAX)
+fn headline(message: &str) -> String {
+    truncate(message.lines().next().unwrap_or_default().trim_end_matches(':'), REASON_CHARS_MAX)
 }
 
-fn ended(operation: &Operation) -> u64 {
+fn end_ns(operation: &Operation) -> u64 {
     operation.returned_ns.unwrap_or(operation.called_ns)
 }
 
-fn bar(operation: &Operation, impossible: bool) -> Bar {
+fn bar(operation: &Operation, impossible: bool) -> OperationBar {
     let class = match (&operation.outcome, &operation.action) {
-        (Outcome::Fail { .. }, _) => "fail",
-        (Outcome::Unknown { .. }, _) => "unknown",
-        (Outcome::Ok(_), Action::Get) => "read",
-        (Outcome::Ok(_), _) => "write",
+        (OpOutcome::Fail { .. }, _) => "fail",
+        (OpOutcome::Unknown { .. }, _) => "unknown",
+        (OpOutcome::Ok(_), Action::Get) => "read",
+        (OpOutcome::Ok(_), _) => "write",
     };
-    Bar {
+    OperationBar {
         client: operation.client,
         called: ms(operation.called_ns),
         returned: operation.returned_ns.map(ms),
         class,
         label: label(operation),
-        words: words(operation),
+        description: describe_op(operation),
         impossible,
     }
 }
 
 /// What was asked and answered, as short as it goes.
 fn label(operation: &Operation) -> String {
-    let answer = match &operation.outcome {
-        Outcome::Ok(answer) => answer,
-        Outcome::Fail { .. } => return format!("{} ✗", asked(&operation.action)),
-        Outcome::Unknown { .. } => return format!("{} ?", asked(&operation.action)),
+    let reply = match &operation.outcome {
+        OpOutcome::Ok(reply) => reply,
+        OpOutcome::Fail { .. } => return format!("{} ✗", describe_action(&operation.action)),
+        OpOutcome::Unknown { .. } => return format!("{} ?", describe_action(&operation.action)),
     };
-    let version = answer.version.map(|version| format!(" @{version}")).unwrap_or_default();
+    let version = reply.version.map(|version| format!(" @{version}")).unwrap_or_default();
     match &operation.action {
-        Action::Get => format!("get → {}{version}", maybe(answer.value.as_ref())),
-        Action::Delete | Action::Swap { .. } if !answer.done => {
-            format!("{} → no{version}", asked(&operation.action))
+        Action::Get => format!("get → {}{version}", quoted_or_nothing(reply.value.as_ref())),
+        Action::Delete | Action::Swap { .. } if !reply.done => {
+            format!("{} → no{version}", describe_action(&operation.action))
         }
-        action => format!("{}{version}", asked(action)),
+        action => format!("{}{version}", describe_action(action)),
     }
 }
 
-fn asked(action: &Action) -> String {
+fn describe_action(action: &Action) -> String {
     match action {
         Action::Get => "get".to_owned(),
         Action::Put { value } => format!("put {}", quoted(value)),
@@ -150,57 +151,59 @@ fn asked(action: &Action) -> String {
                 Expected::Value(value) => quoted(value),
                 Expected::Version(version) => format!("@{version}"),
             };
-            format!("swap {expected} for {}", maybe(new.as_ref()))
+            format!("swap {expected} for {}", quoted_or_nothing(new.as_ref()))
         }
     }
 }
 
 /// Who, when, how long, and where it was answered.
-fn words(operation: &Operation) -> String {
-    let asked = asked(&operation.action);
-    let called = moment(operation.called_ns);
-    let begun = format!("client {}: {asked}, called at {called}", operation.client);
+fn describe_op(operation: &Operation) -> String {
+    let action = describe_action(&operation.action);
+    let called = timestamp(operation.called_ns);
+    let prefix = format!("client {}: {action}, called at {called}", operation.client);
     let ended =
-        operation.returned_ns.map(|at| format!("{} after {}", moment(at), duration(latency(operation))));
+        operation.returned_ns.map(|at| format!("{} after {}", timestamp(at), duration(latency(operation))));
     let ended = ended.unwrap_or_else(|| "never".to_owned());
     match &operation.outcome {
-        Outcome::Ok(answer) => format!("{begun}, answered {ended}: {}", answered(operation, answer)),
-        Outcome::Fail { why } => {
-            format!("{begun}, certainly not done ({ended}): {}", shortened(why, WHY_MAX))
+        OpOutcome::Ok(reply) => format!("{prefix}, answered {ended}: {}", describe_reply(operation, reply)),
+        OpOutcome::Fail { reason } => {
+            format!("{prefix}, certainly not done ({ended}): {}", truncate(reason, REASON_CHARS_MAX))
         }
-        Outcome::Unknown { why } => format!("{begun}, outcome unknown: {}", shortened(why, WHY_MAX)),
+        OpOutcome::Unknown { reason } => {
+            format!("{prefix}, outcome unknown: {}", truncate(reason, REASON_CHARS_MAX))
+        }
     }
 }
 
-fn answered(operation: &Operation, answer: &Answer) -> String {
-    let said = match &operation.action {
-        Action::Get => maybe(answer.value.as_ref()),
-        _ if answer.done => "done".to_owned(),
+fn describe_reply(operation: &Operation, reply: &OpReply) -> String {
+    let result = match &operation.action {
+        Action::Get => quoted_or_nothing(reply.value.as_ref()),
+        _ if reply.done => "done".to_owned(),
         _ => "not done".to_owned(),
     };
-    let more = [("version", answer.version), ("configuration", answer.config), ("group", answer.gid)];
+    let more = [("version", reply.version), ("configuration", reply.config), ("group", reply.gid)];
     let more = more.iter().filter_map(|(name, number)| Some(format!(", {name} {}", (*number)?)));
-    said + &more.collect::<String>()
+    result + &more.collect::<String>()
 }
 
-fn maybe(value: Option<&Text>) -> String {
+fn quoted_or_nothing(value: Option<&ByteString>) -> String {
     value.map_or_else(|| "nothing".to_owned(), quoted)
 }
 
 /// A value in quotes: padding folded to one `…`, and if it is still long, its beginning and its end.
-fn quoted(value: &Text) -> String {
-    let folded = folded(&value.to_string());
+fn quoted(value: &ByteString) -> String {
+    let folded = fold_padding(&value.to_string());
     let length = folded.chars().count();
-    if length <= VALUE_HEAD + VALUE_TAIL {
+    if length <= VALUE_HEAD_CHARS + VALUE_TAIL_CHARS {
         return format!("“{folded}”");
     }
-    let head: String = folded.chars().take(VALUE_HEAD).collect();
-    let tail: String = folded.chars().skip(length - VALUE_TAIL).collect();
+    let head: String = folded.chars().take(VALUE_HEAD_CHARS).collect();
+    let tail: String = folded.chars().skip(length - VALUE_TAIL_CHARS).collect();
     format!("“{head}…{tail}”")
 }
 
 /// Long runs of one character, which is how values are made long, as one `…`.
-fn folded(text: &str) -> String {
+fn fold_padding(text: &str) -> String {
     let mut kept = String::new();
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
@@ -215,32 +218,35 @@ fn folded(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Line, Violation};
+    use crate::history::{HistoryLine, Violation};
 
-    fn get(client: u64, called_ns: u64, value: &'static str) -> Line {
-        let answer = Answer { value: Some(value.into()), done: true, version: Some(4), ..Answer::default() };
-        let (action, outcome) = (Action::Get, Outcome::Ok(answer));
+    fn get(client: u64, called_ns: u64, value: &'static str) -> HistoryLine {
+        let reply = OpReply { value: Some(value.into()), done: true, version: Some(4), ..OpReply::default() };
+        let (action, outcome) = (Action::Get, OpOutcome::Ok(reply));
         let returned_ns = Some(called_ns + 10);
-        Line::Op(Operation { client, key: "k".into(), action, called_ns, returned_ns, outcome })
+        HistoryLine::Op(Operation { client, key: "k".into(), action, called_ns, returned_ns, outcome })
     }
 
     #[test]
-    fn the_impossible_operation_is_marked() {
-        let mut lines: Vec<Line> = (0..1_000).map(|at| get(1, at * 100, "v")).collect();
+    fn violating_operation_is_highlighted() {
+        let mut lines: Vec<HistoryLine> = (0..1_000).map(|at| get(1, at * 100, "v")).collect();
         let violation =
-            Violation { at_ns: 70_010, by: "A".into(), what: "stale".into(), key: Some("k".into()) };
-        lines.push(Line::Violation(violation));
-        let offences = offences(&Gathered::new(&lines));
-        let [offence] = &offences[..] else { panic!("one key") };
-        let marked: Vec<_> = offence.operations.iter().filter(|bar| bar.impossible).collect();
+            Violation { at_ns: 70_010, check: "A".into(), message: "stale".into(), key: Some("k".into()) };
+        lines.push(HistoryLine::Violation(violation));
+        let counterexamples = counterexamples(&SortedHistory::new(&lines));
+        let [counterexample] = &counterexamples[..] else { panic!("one key") };
+        let marked: Vec<_> = counterexample.operations.iter().filter(|bar| bar.impossible).collect();
         assert_eq!(marked.len(), 1);
         assert_eq!((marked[0].called, &marked[0].label[..]), (0.07, "get → “v” @4"));
-        assert_eq!((offence.before, offence.operations.len(), offence.after), (580, 240, 180));
+        assert_eq!(
+            (counterexample.before, counterexample.operations.len(), counterexample.after),
+            (580, 240, 180)
+        );
     }
 
     #[test]
-    fn long_values_keep_what_tells_them_apart() {
-        let quoted = |text: &str| quoted(&Text::from(text.to_owned()));
+    fn long_values_keep_head_and_tail() {
+        let quoted = |text: &str| quoted(&ByteString::from(text.to_owned()));
         assert_eq!(quoted("5.9............;"), "“5.9…;”");
         assert_eq!(quoted("aaaa"), "“aaaa”");
         let tokens: String = (0..40).map(|at| format!("1.{at};")).collect();

@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 
-use super::gathered::Gathered;
-use super::html::shortened;
+use super::html::truncate;
+use super::sorted_history::SortedHistory;
 use super::time::ms;
 use crate::history::Fault;
 
@@ -12,15 +12,15 @@ const ROWS_MAX: usize = 6;
 /// More faults than these are not drawn (they are counted).
 const FAULTS_MAX: usize = 2_000;
 /// Characters of a detail that are kept.
-const DETAIL_MAX: usize = 300;
+const DETAIL_CHARS_MAX: usize = 300;
 
 /// One fault as it is drawn.
 #[derive(Serialize)]
-pub(super) struct Band {
+pub(super) struct FaultBand {
     at: f64,
     until: Option<f64>,
     kind: String,
-    /// What it does to its nodes: a name of [`Effect`].
+    /// What it does to its nodes: a name of [`FaultEffect`].
     effect: &'static str,
     nodes: Vec<u64>,
     detail: String,
@@ -30,24 +30,24 @@ pub(super) struct Band {
 
 /// What a fault does to the nodes it acts on, as far as a lane shows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Effect {
+pub(super) enum FaultEffect {
     /// No process.
     Down,
     /// A process that does not run.
     Paused,
     /// It runs, and some or all messages do not pass.
-    Cut,
+    Partitioned,
     /// It runs, with trouble.
-    Trouble,
+    Degraded,
 }
 
-impl Effect {
+impl FaultEffect {
     /// By the words in the fault's class, so that new classes of old kinds need nothing here.
     pub(super) fn of(kind: &str) -> Self {
-        let has = |words: &[&str]| words.iter().any(|word| kind.contains(word));
+        let has = |keywords: &[&str]| keywords.iter().any(|keyword| kind.contains(keyword));
         if has(&["rolling"]) {
             // One node after the other: none is down all the while.
-            Self::Trouble
+            Self::Degraded
         } else if has(&["crash", "kill", "power", "wipe", "restart"]) {
             Self::Down
         } else if has(&["pause", "stop", "freeze"]) {
@@ -63,9 +63,9 @@ impl Effect {
             "reset",
             "half_open",
         ]) {
-            Self::Cut
+            Self::Partitioned
         } else {
-            Self::Trouble
+            Self::Degraded
         }
     }
 
@@ -73,16 +73,16 @@ impl Effect {
         match self {
             Self::Down => "down",
             Self::Paused => "paused",
-            Self::Cut => "cut",
-            Self::Trouble => "trouble",
+            Self::Partitioned => "cut",
+            Self::Degraded => "trouble",
         }
     }
 }
 
 /// The faults as bars, packed into as few rows as overlap allows.
-pub(super) fn bands(all: &Gathered<'_>) -> Vec<Band> {
+pub(super) fn bands(history: &SortedHistory<'_>) -> Vec<FaultBand> {
     let mut busy_until = Vec::new();
-    all.faults.iter().take(FAULTS_MAX).map(|fault| band(fault, row(&mut busy_until, fault))).collect()
+    history.faults.iter().take(FAULTS_MAX).map(|fault| band(fault, row(&mut busy_until, fault))).collect()
 }
 
 fn row(busy_until: &mut Vec<u64>, fault: &Fault) -> usize {
@@ -96,15 +96,15 @@ fn row(busy_until: &mut Vec<u64>, fault: &Fault) -> usize {
     free.unwrap_or(busy_until.len() - 1)
 }
 
-fn band(fault: &Fault, row: usize) -> Band {
-    Band {
+fn band(fault: &Fault, row: usize) -> FaultBand {
+    FaultBand {
         at: ms(fault.at_ns),
         until: fault.until_ns.map(ms),
         kind: fault.kind.clone(),
-        effect: Effect::of(&fault.kind).name(),
+        effect: FaultEffect::of(&fault.kind).name(),
         nodes: fault.nodes.clone(),
-        detail: shortened(&fault.detail, DETAIL_MAX),
-        evidence: shortened(&fault.evidence, DETAIL_MAX),
+        detail: truncate(&fault.detail, DETAIL_CHARS_MAX),
+        evidence: truncate(&fault.evidence, DETAIL_CHARS_MAX),
         row,
     }
 }
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_that_overlap_get_rows_of_their_own() {
+    fn overlapping_faults_get_separate_rows() {
         let fault = |at_ns, until_ns| Fault {
             at_ns,
             until_ns,
@@ -132,9 +132,9 @@ mod tests {
     }
 
     #[test]
-    fn classes_say_what_becomes_of_a_node() {
-        let all = ["power_loss", "pause", "partition_ring", "slow_disk", "starve_cpu", "rolling_restart"]
-            .map(|kind| Effect::of(kind).name());
-        assert_eq!(all, ["down", "paused", "cut", "trouble", "trouble", "trouble"]);
+    fn fault_class_determines_effect() {
+        let effects = ["power_loss", "pause", "partition_ring", "slow_disk", "starve_cpu", "rolling_restart"]
+            .map(|kind| FaultEffect::of(kind).name());
+        assert_eq!(effects, ["down", "paused", "cut", "trouble", "trouble", "trouble"]);
     }
 }

@@ -27,7 +27,7 @@ pub(super) fn json<T: Serialize>(value: &T) -> String {
 }
 
 /// The first `max` characters of a text, with a word on how much was left out.
-pub(super) fn shortened(text: &str, max: usize) -> String {
+pub(super) fn truncate(text: &str, max: usize) -> String {
     match text.char_indices().nth(max) {
         None => text.to_owned(),
         Some((at, _)) => format!("{}… ({} bytes in all)", &text[..at], text.len()),
@@ -39,10 +39,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_acts_as_markup() {
+    fn markup_is_escaped() {
         assert_eq!(escape("<script>\"'&\u{7}"), "&lt;script&gt;&quot;&#39;&amp;\u{fffd}");
         assert_eq!(json(&"</script><!--\u{2028}"), "\"\\u003c/script>\\u003c!--\\u2028\"");
-        assert_eq!(shortened("äöü", 2), "äö… (6 bytes in all)");
-        assert_eq!(shortened("äö", 2), "äö");
+        assert_eq!(truncate("äöü", 2), "äö… (6 bytes in all)");
+        assert_eq!(truncate("äö", 2), "äö");
     }
 }

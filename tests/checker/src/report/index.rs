@@ -4,141 +4,144 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::document;
-use super::gathered::Gathered;
-use super::html::{escape, shortened};
-use super::sections::{self, Verdict};
-use super::status::CHECKED;
-use super::table::Table;
+use super::html::{escape, truncate};
+use super::sections::{self, RunVerdict};
+use super::sorted_history::SortedHistory;
+use super::status::CHECKED_PREFIX;
+use super::table::MarkdownTable;
 use super::time::{count, duration};
-use crate::history::{Line, Outcome};
+use crate::history::{HistoryLine, OpOutcome};
 
 /// More runs than these are only counted; those that broke come first.
 const ROWS_MAX: usize = 500;
-const WHAT_MAX: usize = 160;
+const MESSAGE_CHARS_MAX: usize = 160;
 
 /// One run in a line.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Summary {
+pub struct RunSummary {
     name: String,
-    verdict: Verdict,
+    verdict: RunVerdict,
     /// The first thing found wrong.
-    what: String,
+    first_violation: String,
     span_ns: u64,
     /// How many operations were acknowledged.
     pub operations: u64,
     /// How many faults there were.
     pub faults: u64,
-    again: String,
+    command: String,
     counts: BTreeMap<String, u64>,
     /// Where its page is, seen from the index.
     pub page: Option<String>,
 }
 
-impl Summary {
+impl RunSummary {
     /// The summary of a record; `page` is where its page is, seen from the index.
-    pub fn new(lines: &[Line], page: Option<String>) -> Self {
-        let all = Gathered::new(lines);
-        let ok = |operation: &&&crate::history::Operation| matches!(operation.outcome, Outcome::Ok(_));
-        let first = all.violations.first();
+    pub fn new(lines: &[HistoryLine], page: Option<String>) -> Self {
+        let history = SortedHistory::new(lines);
+        let ok = |operation: &&&crate::history::Operation| matches!(operation.outcome, OpOutcome::Ok(_));
+        let first = history.violations.first();
         Self {
-            name: sections::name(&all),
-            verdict: Verdict::of(&all),
-            what: first
-                .map(|first| format!("{}: {}", first.by, first.what.lines().next().unwrap_or_default()))
+            name: sections::name(&history),
+            verdict: RunVerdict::of(&history),
+            first_violation: first
+                .map(|first| format!("{}: {}", first.check, first.message.lines().next().unwrap_or_default()))
                 .unwrap_or_default(),
-            span_ns: all.span_ns,
-            operations: all.operations.iter().filter(ok).count() as u64,
-            faults: all.faults.len() as u64,
-            again: all.run.map(|run| run.again.clone()).unwrap_or_default(),
-            counts: all.end.map(|end| end.counts.clone()).unwrap_or_default(),
+            span_ns: history.span_ns,
+            operations: history.operations.iter().filter(ok).count() as u64,
+            faults: history.faults.len() as u64,
+            command: history.run.map(|run| run.command.clone()).unwrap_or_default(),
+            counts: history.end.map(|end| end.counts.clone()).unwrap_or_default(),
             page,
         }
     }
 
     /// The summary of a run of whose record only the first line, the violations and the last line are left: its counts say how
     /// many operations and faults there were. They are not kept, for those of thousands of runs would fill the memory: their sum
-    /// stands in [`Night::counts`].
-    pub fn counted(lines: &[Line]) -> Self {
+    /// stands in [`SoakReport::counts`].
+    pub fn from_counts(lines: &[HistoryLine]) -> Self {
         let mut summary = Self::new(lines, None);
         let counts = std::mem::take(&mut summary.counts);
         let faults = counts.iter().filter(|(name, _)| name.starts_with("fault_"));
         summary.faults = faults.map(|(_, count)| count).sum();
         summary.operations = counts.get("acked").copied().unwrap_or(0);
-        if summary.verdict == Verdict::Nothing && summary.operations > 0 {
-            summary.verdict = Verdict::Held;
+        if summary.verdict == RunVerdict::Inconclusive && summary.operations > 0 {
+            summary.verdict = RunVerdict::Passed;
         }
         summary
     }
 
     /// Whether something wrong was found in the run.
-    pub fn is_broken(&self) -> bool {
-        self.verdict == Verdict::Broken
+    pub fn has_failed(&self) -> bool {
+        self.verdict == RunVerdict::Failed
     }
 }
 
 /// Many runs, with what people keep about them by hand.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Night {
+pub struct SoakReport {
     /// Its name.
     pub title: String,
     /// The runs.
-    pub runs: Vec<Summary>,
+    pub runs: Vec<RunSummary>,
     /// Bugs found: seed, what, why, fix.
-    pub bugs: Option<Table>,
+    pub bugs: Option<MarkdownTable>,
     /// Planted bugs and how many seeds found them.
-    pub planted: Option<Table>,
+    pub mutants: Option<MarkdownTable>,
     /// Counts that must not be zero over all runs.
-    pub wanted: Vec<String>,
+    pub required_probes: Vec<String>,
     /// What was counted in the runs whose summaries have no counts, together.
     pub counts: BTreeMap<String, u64>,
     /// How long it took to run them all, if somebody looked.
-    pub took: Option<Duration>,
+    pub elapsed: Option<Duration>,
 }
 
 /// The page over many runs.
-pub fn index(night: &Night) -> String {
-    let planted = section("Planted bugs", "planted", night.planted.as_ref());
-    let bugs = section("Bugs found", "bugs", night.bugs.as_ref());
-    let body = [header(night), figures(night), runs(night), bugs, planted, marks(night)];
-    document(&night.title, "", &body.concat())
+pub fn index(soak: &SoakReport) -> String {
+    let mutants = section("Planted bugs", "planted", soak.mutants.as_ref());
+    let bugs = section("Bugs found", "bugs", soak.bugs.as_ref());
+    let body = [header(soak), figures(soak), runs(soak), bugs, mutants, probe_sections(soak)];
+    document(&soak.title, "", &body.concat())
 }
 
-fn header(night: &Night) -> String {
-    let of = |verdict: Verdict| night.runs.iter().filter(|run| run.verdict == verdict).count() as u64;
-    let (broken, nothing, missing) = (of(Verdict::Broken), of(Verdict::Nothing), missing(night).len());
-    let mut words =
-        vec![format!("{} of {} runs held", count(of(Verdict::Held)), count(night.runs.len() as u64))];
-    words.extend((broken > 0).then(|| format!("{} broke", count(broken))));
-    words.extend((nothing > 0).then(|| format!("{} without a verdict", count(nothing))));
-    words.extend((missing > 0).then(|| format!("never happened: {missing} of {}", night.wanted.len())));
-    let class = if broken > 0 || missing > 0 {
+fn header(soak: &SoakReport) -> String {
+    let of = |verdict: RunVerdict| soak.runs.iter().filter(|run| run.verdict == verdict).count() as u64;
+    let (failed, inconclusive, missing) =
+        (of(RunVerdict::Failed), of(RunVerdict::Inconclusive), missing_probes(soak).len());
+    let mut parts =
+        vec![format!("{} of {} runs held", count(of(RunVerdict::Passed)), count(soak.runs.len() as u64))];
+    parts.extend((failed > 0).then(|| format!("{} broke", count(failed))));
+    parts.extend((inconclusive > 0).then(|| format!("{} without a verdict", count(inconclusive))));
+    parts.extend(
+        (missing > 0).then(|| format!("never happened: {missing} of {}", soak.required_probes.len())),
+    );
+    let class = if failed > 0 || missing > 0 {
         "red"
-    } else if nothing > 0 || night.runs.is_empty() {
+    } else if inconclusive > 0 || soak.runs.is_empty() {
         "grey"
     } else {
         "green"
     };
-    let title = escape(&night.title);
+    let title = escape(&soak.title);
     format!(
         "<header class=\"{class}\"><p class=\"name\">{title}</p><h1 id=\"verdict\">{}</h1></header>",
-        words.join(", ")
+        parts.join(", ")
     )
 }
 
-fn figures(night: &Night) -> String {
-    let sum = |of: fn(&Summary) -> u64| night.runs.iter().map(of).fold(0, u64::saturating_add);
+fn figures(soak: &SoakReport) -> String {
+    let sum = |of: fn(&RunSummary) -> u64| soak.runs.iter().map(of).fold(0, u64::saturating_add);
     let hours = sum(|run| run.span_ns) as f64 / 3.6e12;
-    let rate = night.took.map(|took| night.runs.len() as f64 * 60.0 / took.as_secs_f64().max(0.001));
+    let rate = soak.elapsed.map(|elapsed| soak.runs.len() as f64 * 60.0 / elapsed.as_secs_f64().max(0.001));
     let figures = [
-        ("runs", count(night.runs.len() as u64)),
+        ("runs", count(soak.runs.len() as u64)),
         ("runs a minute", rate.map_or_else(|| "-".to_owned(), |rate| format!("{rate:.0}"))),
         ("hours in the runs", if hours < 10.0 { format!("{hours:.2}") } else { format!("{hours:.0}") }),
         ("acknowledged", count(sum(|run| run.operations))),
         ("faults", count(sum(|run| run.faults))),
-        ("runs that broke", count(sum(|run| u64::from(run.is_broken())))),
+        ("runs that broke", count(sum(|run| u64::from(run.has_failed())))),
         (
             "bugs in the ledger",
-            night.bugs.as_ref().map_or_else(|| "-".to_owned(), |bugs| count(bugs.rows.len() as u64)),
+            soak.bugs.as_ref().map_or_else(|| "-".to_owned(), |bugs| count(bugs.rows.len() as u64)),
         ),
     ];
     let figures = figures.map(|(name, figure)| format!("<div><dt>{name}</dt><dd>{figure}</dd></div>"));
@@ -146,7 +149,7 @@ fn figures(night: &Night) -> String {
 }
 
 /// A table that people keep, if one was handed over.
-fn section(title: &str, id: &str, table: Option<&Table>) -> String {
+fn section(title: &str, id: &str, table: Option<&MarkdownTable>) -> String {
     let Some(table) = table else { return String::new() };
     let inner = match table.rows.is_empty() {
         true => "<p class=\"note\">none yet</p>".to_owned(),
@@ -155,8 +158,8 @@ fn section(title: &str, id: &str, table: Option<&Table>) -> String {
     format!("<section><h2>{title}</h2>{inner}</section>")
 }
 
-fn runs(night: &Night) -> String {
-    let mut runs: Vec<&Summary> = night.runs.iter().collect();
+fn runs(soak: &SoakReport) -> String {
+    let mut runs: Vec<&RunSummary> = soak.runs.iter().collect();
     runs.sort_by_key(|run| run.verdict);
     let rows: String = runs.iter().take(ROWS_MAX).map(|run| row(run)).collect();
     let more = runs.len().saturating_sub(ROWS_MAX);
@@ -171,20 +174,24 @@ fn runs(night: &Night) -> String {
     )
 }
 
-fn row(run: &Summary) -> String {
+fn row(run: &RunSummary) -> String {
     let name = escape(&run.name);
     let name = match &run.page {
         Some(page) => format!("<a href=\"{}\">{name}</a>", escape(&link(page))),
         None => name,
     };
     let verdict = match run.verdict {
-        Verdict::Broken => "broken",
-        Verdict::Nothing => "no verdict",
-        Verdict::Held => "held",
+        RunVerdict::Failed => "broken",
+        RunVerdict::Inconclusive => "no verdict",
+        RunVerdict::Passed => "held",
     };
     let found = match run.verdict {
-        Verdict::Held => String::new(),
-        _ => format!("{} <code>{}</code>", escape(&shortened(&run.what, WHAT_MAX)), escape(&run.again)),
+        RunVerdict::Passed => String::new(),
+        _ => format!(
+            "{} <code>{}</code>",
+            escape(&truncate(&run.first_violation, MESSAGE_CHARS_MAX)),
+            escape(&run.command)
+        ),
     };
     format!(
         "<tr><td class=\"number\">{name}</td><td><span class=\"lamp {}\">{verdict}</span></td><td class=\"number\">{}</td>\
@@ -206,23 +213,23 @@ fn link(page: &str) -> String {
 }
 
 /// Sums over all runs: what must have happened, and what did.
-fn sums(night: &Night) -> BTreeMap<&str, u64> {
-    let mut sums: BTreeMap<&str, u64> = night.wanted.iter().map(|name| (&name[..], 0)).collect();
-    for (name, number) in night.runs.iter().flat_map(|run| &run.counts).chain(&night.counts) {
+fn sums(soak: &SoakReport) -> BTreeMap<&str, u64> {
+    let mut sums: BTreeMap<&str, u64> = soak.required_probes.iter().map(|name| (&name[..], 0)).collect();
+    for (name, number) in soak.runs.iter().flat_map(|run| &run.counts).chain(&soak.counts) {
         let sum = sums.entry(name).or_default();
         *sum = sum.saturating_add(*number);
     }
     sums
 }
 
-fn missing(night: &Night) -> Vec<&str> {
-    let sums = sums(night);
-    night.wanted.iter().map(|name| &name[..]).filter(|name| sums[name] == 0).collect()
+fn missing_probes(soak: &SoakReport) -> Vec<&str> {
+    let sums = sums(soak);
+    soak.required_probes.iter().map(|name| &name[..]).filter(|name| sums[name] == 0).collect()
 }
 
-fn marks(night: &Night) -> String {
-    let one = |(name, sum): (&str, u64), wanted: bool| {
-        let class = match (wanted, sum) {
+fn probe_sections(soak: &SoakReport) -> String {
+    let render_probe = |(name, sum): (&str, u64), required: bool| {
+        let class = match (required, sum) {
             (true, 0) => "red",
             (true, _) => "green",
             (false, _) => "grey",
@@ -234,19 +241,20 @@ fn marks(night: &Night) -> String {
             name.replace('_', " ")
         )
     };
-    let is_wanted = |name: &str| night.wanted.iter().any(|wanted| wanted == name);
+    let is_required = |name: &str| soak.required_probes.iter().any(|required| required == name);
     let (checked, happened): (Vec<_>, Vec<_>) =
-        sums(night).into_iter().partition(|(name, _)| name.starts_with(CHECKED));
-    let (wanted, other): (Vec<_>, Vec<_>) = happened.into_iter().partition(|(name, _)| is_wanted(name));
-    let checked: Vec<_> = checked.into_iter().map(|(name, sum)| (&name[CHECKED.len()..], sum)).collect();
-    let list = |title: &str, id: &str, marks: Vec<(&str, u64)>, wanted: bool| {
-        let marks: String = marks.into_iter().map(|mark| one(mark, wanted)).collect();
-        let list = format!("<h2>{title}</h2><ul class=\"lights marks\" id=\"{id}\">{marks}</ul>");
-        if marks.is_empty() { String::new() } else { list }
+        sums(soak).into_iter().partition(|(name, _)| name.starts_with(CHECKED_PREFIX));
+    let (required, other): (Vec<_>, Vec<_>) = happened.into_iter().partition(|(name, _)| is_required(name));
+    let checked: Vec<_> =
+        checked.into_iter().map(|(name, sum)| (&name[CHECKED_PREFIX.len()..], sum)).collect();
+    let list = |title: &str, id: &str, probes: Vec<(&str, u64)>, required: bool| {
+        let probes: String = probes.into_iter().map(|probe| render_probe(probe, required)).collect();
+        let list = format!("<h2>{title}</h2><ul class=\"lights marks\" id=\"{id}\">{probes}</ul>");
+        if probes.is_empty() { String::new() } else { list }
     };
     format!(
         "<section>{}{}{}</section>",
-        list("What must happen sometimes", "sometimes", wanted, true),
+        list("What must happen sometimes", "sometimes", required, true),
         list("What was checked", "checked", checked, false),
         list("What else was counted", "counted", other, false)
     )
@@ -255,38 +263,44 @@ fn marks(night: &Night) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{End, Run, Violation};
+    use crate::history::{RunEnd, RunInfo, Violation};
 
-    fn run(seed: u64, broken: bool) -> Summary {
+    fn run(seed: u64, failed: bool) -> RunSummary {
         let counts = [("elected".to_owned(), seed)].into();
         let mut lines = vec![
-            Line::Run(Run {
+            HistoryLine::Run(RunInfo {
                 kind: "sim".into(),
                 seed: Some(seed),
-                again: format!("sim <{seed}>"),
-                ..Run::default()
+                command: format!("sim <{seed}>"),
+                ..RunInfo::default()
             }),
-            Line::End(End { at_ns: 3_600_000_000_000, counts, ..End::default() }),
+            HistoryLine::End(RunEnd { at_ns: 3_600_000_000_000, counts, ..RunEnd::default() }),
         ];
-        if broken {
-            let what = "two groups <b>serve</b>".to_owned();
-            lines.push(Line::Violation(Violation { at_ns: 1, by: "I4".into(), what, key: None }));
+        if failed {
+            let message = "two groups <b>serve</b>".to_owned();
+            lines.push(HistoryLine::Violation(Violation {
+                at_ns: 1,
+                check: "single-owner".into(),
+                message,
+                key: None,
+            }));
         }
-        Summary::new(&lines, Some(format!("{seed}.html")))
+        RunSummary::new(&lines, Some(format!("{seed}.html")))
     }
 
     #[test]
-    fn broken_runs_come_first_and_what_never_happened_is_red() {
-        let bugs = Table::read("| seed | what | fix |\n|---|---|---|\n| 2 | lost <i>write</i> | abc |", "");
-        let wanted = vec!["elected".to_owned(), "snapshot_installed".to_owned()];
-        let night = Night {
+    fn failed_runs_come_first_and_missing_probes_are_red() {
+        let bugs =
+            MarkdownTable::read("| seed | what | fix |\n|---|---|---|\n| 2 | lost <i>write</i> | abc |", "");
+        let required = vec!["elected".to_owned(), "snapshot_installed".to_owned()];
+        let soak = SoakReport {
             title: "a night".into(),
             runs: vec![run(1, false), run(2, true)],
             bugs,
-            wanted,
-            ..Night::default()
+            required_probes: required,
+            ..SoakReport::default()
         };
-        let page = index(&night);
+        let page = index(&soak);
         assert!(page.find("2.html").expect("a link") < page.find("1.html").expect("a link"));
         for part in [
             "0 of 2 runs held, 1 broke, 1 without a verdict, never happened: 1 of 2",
@@ -302,24 +316,30 @@ mod tests {
     }
 
     #[test]
-    fn counts_stand_for_a_record() {
+    fn summary_is_built_from_counts() {
         let counts = [("acked", 7), ("fault_kill", 2), ("fault_pause", 1)];
         let counts: BTreeMap<_, _> = counts.map(|(name, count)| (name.to_owned(), count)).into();
-        let end = End { counts: counts.clone(), ..End::default() };
-        let held = Summary::counted(&[Line::End(end)]);
-        assert_eq!((held.verdict, held.operations, held.faults), (Verdict::Held, 7, 3));
-        let idle = Summary::counted(&[Line::End(End::default())]);
-        assert_eq!(idle.verdict, Verdict::Nothing);
-        let wanted = vec!["fault_kill".to_owned()];
-        let took = Some(Duration::from_secs(30));
-        let page = index(&Night { runs: vec![held, idle], wanted, counts, took, ..Night::default() });
+        let end = RunEnd { counts: counts.clone(), ..RunEnd::default() };
+        let passed = RunSummary::from_counts(&[HistoryLine::End(end)]);
+        assert_eq!((passed.verdict, passed.operations, passed.faults), (RunVerdict::Passed, 7, 3));
+        let idle = RunSummary::from_counts(&[HistoryLine::End(RunEnd::default())]);
+        assert_eq!(idle.verdict, RunVerdict::Inconclusive);
+        let required = vec!["fault_kill".to_owned()];
+        let elapsed = Some(Duration::from_secs(30));
+        let page = index(&SoakReport {
+            runs: vec![passed, idle],
+            required_probes: required,
+            counts,
+            elapsed,
+            ..SoakReport::default()
+        });
         for part in ["class=\"green\" data-mark=\"fault_kill\"", "<dt>runs a minute</dt><dd>4</dd>"] {
             assert!(page.contains(part), "{part} is missing");
         }
     }
 
     #[test]
-    fn a_link_stays_a_path() {
+    fn link_cannot_become_url_scheme() {
         assert_eq!(link("pages/7.html"), "pages/7.html");
         assert_eq!(link("javascript:alert(1)\"<"), "javascript%3Aalert%281%29%22%3C");
     }

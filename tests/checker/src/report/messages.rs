@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-use super::gathered::Gathered;
-use super::html::shortened;
+use super::html::truncate;
+use super::sorted_history::SortedHistory;
 use super::time::ms;
 use crate::history::Message;
 
 /// So many messages are drawn.
 const MESSAGES_MAX: usize = 200;
 /// Characters of a message that are kept.
-const WHAT_MAX: usize = 160;
+const MESSAGE_CHARS_MAX: usize = 160;
 
 /// The diagram.
 #[derive(Serialize)]
-pub(super) struct Diagram {
+pub(super) struct SequenceDiagram {
     /// Everybody who sent one or was to get one; 0: clients.
     nodes: BTreeSet<u64>,
     /// The moment of the violation that they lead up to; none: they are the last ones of the record.
@@ -31,20 +31,20 @@ struct Arrow {
     arrived: Option<f64>,
     from: u64,
     to: u64,
-    what: String,
+    description: String,
 }
 
 /// The last messages that were sent before the first violation that has a moment (what is wrong with the whole run is stamped 0); if
 /// none were kept from then, the last of all.
-pub(super) fn diagram(all: &Gathered<'_>) -> Option<Diagram> {
-    let sent_by = |at_ns: u64| all.messages.partition_point(|message| message.sent_ns <= at_ns);
-    let violation = all.violations.iter().map(|violation| violation.at_ns).find(|at_ns| *at_ns > 0);
+pub(super) fn diagram(history: &SortedHistory<'_>) -> Option<SequenceDiagram> {
+    let sent_by = |at_ns: u64| history.messages.partition_point(|message| message.sent_ns <= at_ns);
+    let violation = history.violations.iter().map(|violation| violation.at_ns).find(|at_ns| *at_ns > 0);
     let violation = violation.filter(|at_ns| sent_by(*at_ns) > 0);
-    let upto = violation.map_or(all.messages.len(), sent_by);
-    let last = &all.messages[upto.saturating_sub(MESSAGES_MAX)..upto];
+    let upto = violation.map_or(history.messages.len(), sent_by);
+    let last = &history.messages[upto.saturating_sub(MESSAGES_MAX)..upto];
     let nodes: BTreeSet<u64> = last.iter().flat_map(|message| [message.from, message.to]).collect();
     let messages = last.iter().map(|message| arrow(message)).collect();
-    (!last.is_empty()).then(|| Diagram { nodes, violation: violation.map(ms), messages })
+    (!last.is_empty()).then(|| SequenceDiagram { nodes, violation: violation.map(ms), messages })
 }
 
 fn arrow(message: &Message) -> Arrow {
@@ -53,19 +53,25 @@ fn arrow(message: &Message) -> Arrow {
         arrived: message.arrived_ns.map(ms),
         from: message.from,
         to: message.to,
-        what: shortened(&message.what, WHAT_MAX),
+        description: truncate(&message.description, MESSAGE_CHARS_MAX),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Line, Violation};
+    use crate::history::{HistoryLine, Violation};
 
     #[test]
-    fn they_lead_up_to_the_violation() {
+    fn diagram_ends_at_first_violation() {
         let message = |sent_ns| {
-            Line::Message(Message { sent_ns, arrived_ns: None, from: 0, to: 3, what: "Put".into() })
+            HistoryLine::Message(Message {
+                sent_ns,
+                arrived_ns: None,
+                from: 0,
+                to: 3,
+                description: "Put".into(),
+            })
         };
         // The violations, the moment that is named, and the last message that is shown.
         let cases = [
@@ -74,16 +80,18 @@ mod tests {
             (vec![50], None, 599),
             (vec![], None, 599),
         ];
-        for (moments, named, last) in cases {
-            let wrong = |at_ns: &u64| {
-                let violation = Violation { at_ns: *at_ns, by: "A".into(), what: String::new(), key: None };
-                Line::Violation(violation)
+        for (timestamps, named, last) in cases {
+            let violation_at = |at_ns: &u64| {
+                let violation =
+                    Violation { at_ns: *at_ns, check: "A".into(), message: String::new(), key: None };
+                HistoryLine::Violation(violation)
             };
-            let lines: Vec<Line> = (100..600).map(message).chain(moments.iter().map(wrong)).collect();
-            let diagram = diagram(&Gathered::new(&lines)).expect("messages");
+            let lines: Vec<HistoryLine> =
+                (100..600).map(message).chain(timestamps.iter().map(violation_at)).collect();
+            let diagram = diagram(&SortedHistory::new(&lines)).expect("messages");
             assert_eq!(diagram.messages.len(), MESSAGES_MAX);
-            assert_eq!(diagram.violation, named.map(ms), "{moments:?}");
-            assert_eq!(diagram.messages.last().map(|last| last.sent), Some(ms(last)), "{moments:?}");
+            assert_eq!(diagram.violation, named.map(ms), "{timestamps:?}");
+            assert_eq!(diagram.messages.last().map(|last| last.sent), Some(ms(last)), "{timestamps:?}");
             assert_eq!(diagram.nodes, [0, 3].into());
         }
     }

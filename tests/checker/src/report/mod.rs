@@ -11,37 +11,37 @@
 //! * Verdict, lights, findings and tables are plain HTML and can be read without a script. The charts are drawn by
 //!   `tests/checker/assets/report.js` from the JSON, with uPlot (`tests/checker/assets/uplot`).
 //! * Text from a run is data: escaped in HTML, and only ever set as text by the script.
-//! * A light is green only where the record says that somebody looked (see [`CHECKED`]).
+//! * A light is green only where the record says that somebody looked (see [`CHECKED_PREFIX`]).
 //! * Absent on purpose: any judgement. The page shows what checkers found; it finds nothing itself.
 
 mod annotations;
 mod counterexample;
-mod damage_table;
 mod faults;
-pub(crate) mod gathered;
 mod html;
 mod index;
-mod lanes;
 mod messages;
 pub(crate) mod outage;
+mod outage_table;
 mod sections;
+pub(crate) mod sorted_history;
 mod status;
 mod table;
 mod time;
+mod timeline;
 mod traffic;
 
 use std::io;
 
 use serde::Serialize;
 
-use crate::history::Line;
-use gathered::Gathered;
+use crate::history::HistoryLine;
 use html::{escape, json};
+use sorted_history::SortedHistory;
 use time::ms;
 
-pub use index::{Night, Summary, index};
-pub use status::{CHECKED, checked};
-pub use table::Table;
+pub use index::{RunSummary, SoakReport, index};
+pub use status::{CHECKED_PREFIX, checked_counts};
+pub use table::MarkdownTable;
 
 const CSS: &str = include_str!("../../assets/report.css");
 const SCRIPT: &str = include_str!("../../assets/report.js");
@@ -50,55 +50,55 @@ const UPLOT: &str = include_str!("../../assets/uplot/uPlot.iife.min.js");
 
 /// What the script draws. Stamps are milliseconds from the start of the run.
 #[derive(Serialize)]
-struct Data {
+struct ChartData {
     span: f64,
     healed: Option<f64>,
     violations: Vec<f64>,
     traffic: traffic::Traffic,
-    faults: Vec<faults::Band>,
-    marks: Vec<annotations::Mark>,
-    lanes: lanes::Lanes,
-    offences: Vec<counterexample::Offence>,
-    diagram: Option<messages::Diagram>,
+    faults: Vec<faults::FaultBand>,
+    annotations: Vec<annotations::Annotation>,
+    timeline: timeline::Timeline,
+    counterexamples: Vec<counterexample::Counterexample>,
+    diagram: Option<messages::SequenceDiagram>,
 }
 
-impl Data {
-    fn new(all: &Gathered<'_>) -> Self {
-        let lanes = lanes::Lanes::new(all);
+impl ChartData {
+    fn new(history: &SortedHistory<'_>) -> Self {
+        let timeline = timeline::Timeline::new(history);
         Self {
-            span: ms(all.span_ns),
-            healed: all.end.and_then(|end| end.healed_ns).map(ms),
-            violations: all.violations.iter().map(|violation| ms(violation.at_ns)).collect(),
-            traffic: traffic::Traffic::new(all),
-            faults: faults::bands(all),
-            marks: annotations::marks(all, &lanes),
-            lanes,
-            offences: counterexample::offences(all),
-            diagram: messages::diagram(all),
+            span: ms(history.span_ns),
+            healed: history.end.and_then(|end| end.healed_ns).map(ms),
+            violations: history.violations.iter().map(|violation| ms(violation.at_ns)).collect(),
+            traffic: traffic::Traffic::new(history),
+            faults: faults::bands(history),
+            annotations: annotations::annotations(history, &timeline),
+            timeline,
+            counterexamples: counterexample::counterexamples(history),
+            diagram: messages::diagram(history),
         }
     }
 }
 
 /// The page of one run.
-pub fn page(lines: &[Line]) -> String {
-    let all = Gathered::new(lines);
-    let damages = outage::damages(&all);
+pub fn page(lines: &[HistoryLine]) -> String {
+    let history = SortedHistory::new(lines);
+    let impacts = outage::fault_impacts(&history);
     let body = [
-        sections::header(&all),
-        sections::figures(&all, &damages),
-        sections::lights(&all),
-        sections::violations(&all),
+        sections::header(&history),
+        sections::figures(&history, &impacts),
+        sections::check_statuses(&history),
+        sections::violations(&history),
         "<div id=\"offences\"></div><div id=\"diagram\"></div><div id=\"run\"></div>".to_owned(),
-        damage_table::table(&all, &damages),
-        sections::choices_and_counts(&all),
-        format!("<script type=\"application/json\" id=\"data\">{}</script>", json(&Data::new(&all))),
+        outage_table::table(&history, &impacts),
+        sections::params_and_counts(&history),
+        format!("<script type=\"application/json\" id=\"data\">{}</script>", json(&ChartData::new(&history))),
         format!("<script>{UPLOT}</script><script>{SCRIPT}</script>"),
     ];
-    document(&sections::name(&all), &format!("<style>{UPLOT_CSS}</style>"), &body.concat())
+    document(&sections::name(&history), &format!("<style>{UPLOT_CSS}</style>"), &body.concat())
 }
 
 /// Writes the page of one run.
-pub fn write(lines: &[Line], mut out: impl io::Write) -> io::Result<()> {
+pub fn write(lines: &[HistoryLine], mut out: impl io::Write) -> io::Result<()> {
     out.write_all(page(lines).as_bytes())
 }
 

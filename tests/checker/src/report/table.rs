@@ -12,14 +12,14 @@ use super::html::escape;
 
 /// A table: a head and rows of as many cells.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Table {
+pub struct MarkdownTable {
     /// The names of its columns.
-    pub head: Vec<String>,
+    pub header: Vec<String>,
     /// Its rows.
     pub rows: Vec<Vec<String>>,
 }
 
-impl Table {
+impl MarkdownTable {
     /// The first table after a heading (a line that starts with `#`) which contains `heading`, or the first of all if
     /// `heading` is empty. None: there is no such table.
     pub fn read(text: &str, heading: &str) -> Option<Self> {
@@ -39,13 +39,13 @@ impl Table {
             .skip_while(|line| !line.starts_with('|'))
             .take_while(|line| line.starts_with('|'));
         let mut rows = rows.map(cells).filter(|cells| !is_rule(cells));
-        let head = rows.next()?;
-        let width = head.len();
+        let header = rows.next()?;
+        let width = header.len();
         let fit = |mut row: Vec<String>| {
             row.resize(width, String::new());
             row
         };
-        Some(Self { rows: rows.map(fit).collect(), head })
+        Some(Self { rows: rows.map(fit).collect(), header })
     }
 
     /// As HTML.
@@ -55,9 +55,9 @@ impl Table {
             format!("<tr>{}</tr>", cells.collect::<String>())
         };
         let rows: String = self.rows.iter().map(|cells| row(cells, "td")).collect();
-        let head = row(&self.head, "th");
+        let header = row(&self.header, "th");
         format!(
-            "<div class=\"wide\"><table id=\"{id}\"><thead>{head}</thead><tbody>{rows}</tbody></table></div>"
+            "<div class=\"wide\"><table id=\"{id}\"><thead>{header}</thead><tbody>{rows}</tbody></table></div>"
         )
     }
 }
@@ -78,13 +78,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_found_below_its_heading() {
+    fn table_is_found_below_heading() {
         let text = "# Testing\n| a |\n|---|\n| 1 |\n\n## The bug ledger\nwords\n\n| seed | what |\n|:--|--:|\n| 7 | `x` \\| y |\n| 8 |\n\n## Next\n| no |\n";
-        let ledger = Table::read(text, "bug LEDGER").expect("a table");
-        assert_eq!(ledger.head, ["seed", "what"]);
+        let ledger = MarkdownTable::read(text, "bug LEDGER").expect("a table");
+        assert_eq!(ledger.header, ["seed", "what"]);
         assert_eq!(ledger.rows, [["7", "x | y"], ["8", ""]]);
-        assert_eq!(Table::read(text, "").expect("a table").head, ["a"]);
-        assert_eq!(Table::read(text, "planted"), None);
-        assert_eq!(Table::read("", ""), None);
+        assert_eq!(MarkdownTable::read(text, "").expect("a table").header, ["a"]);
+        assert_eq!(MarkdownTable::read(text, "planted"), None);
+        assert_eq!(MarkdownTable::read("", ""), None);
     }
 }

@@ -20,7 +20,7 @@ pub(super) fn duration(ns: u64) -> String {
 }
 
 /// A moment of the run for people, in seconds from its start.
-pub(super) fn moment(ns: u64) -> String {
+pub(super) fn timestamp(ns: u64) -> String {
     format!("{:.3} s", ns as f64 / 1e9)
 }
 
@@ -42,11 +42,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stamps_read_well() {
-        let all = [0, 700, 1_500_000, 340_000_000, 2_345_000_000, 600_000_000_000, 8_000_000_000_000];
+    fn formats_durations_timestamps_and_counts() {
+        let inputs = [0, 700, 1_500_000, 340_000_000, 2_345_000_000, 600_000_000_000, 8_000_000_000_000];
         let texts = ["0", "1 µs", "1.5 ms", "340 ms", "2.35 s", "10.0 min", "2.2 h"];
-        assert_eq!(all.map(duration), texts.map(str::to_owned));
-        assert_eq!(moment(1_234_567_890), "1.235 s");
+        assert_eq!(inputs.map(duration), texts.map(str::to_owned));
+        assert_eq!(timestamp(1_234_567_890), "1.235 s");
         assert_eq!(ms(1_234_567_890), 1234.568);
         assert_eq!([5, 1000, 1_234_567].map(count), ["5", "1\u{202f}000", "1\u{202f}234\u{202f}567"]);
     }

@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use super::gathered::Gathered;
+use super::sorted_history::SortedHistory;
 use super::time::ms;
-use crate::history::{Operation, Outcome};
+use crate::history::{OpOutcome, Operation};
 
 /// No more points than these are drawn.
 const BUCKETS_MAX: u64 = 480;
@@ -43,16 +43,16 @@ struct Bucket {
 }
 
 impl Traffic {
-    pub(super) fn new(all: &Gathered<'_>) -> Self {
-        let width = width(all.span_ns);
-        let mut buckets = vec![Bucket::default(); (all.span_ns / width) as usize + 1];
-        for operation in &all.operations {
+    pub(super) fn new(history: &SortedHistory<'_>) -> Self {
+        let width = width(history.span_ns);
+        let mut buckets = vec![Bucket::default(); (history.span_ns / width) as usize + 1];
+        for operation in &history.operations {
             let at = operation.returned_ns.unwrap_or(operation.called_ns);
             let bucket = &mut buckets[(at / width) as usize];
             match operation.outcome {
-                Outcome::Ok(_) => bucket.latencies.push(latency(operation)),
-                Outcome::Fail { .. } => bucket.fail += 1,
-                Outcome::Unknown { .. } => bucket.unknown += 1,
+                OpOutcome::Ok(_) => bucket.latencies.push(latency(operation)),
+                OpOutcome::Fail { .. } => bucket.fail += 1,
+                OpOutcome::Unknown { .. } => bucket.unknown += 1,
             }
         }
         buckets.iter_mut().for_each(|bucket| bucket.latencies.sort_unstable());
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_are_few_and_natural() {
+    fn bucket_count_is_bounded_and_width_is_round() {
         assert_eq!(width(0), MILLISECOND);
         assert_eq!(width(40_000 * MILLISECOND), 100 * MILLISECOND);
         for span in [1, 480 * MILLISECOND, u64::MAX / 2, u64::MAX] {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_numbers_that_occurred() {
+    fn quantiles_are_observed_values() {
         let sorted: Vec<u64> = (1..=200).collect();
         assert_eq!(
             [0.0, 0.5, 0.99, 1.0].map(|share| quantile(&sorted, share)),

@@ -1,6 +1,6 @@
 //! Integration tests of the history checkers and the report page.
 
+mod handwritten;
 mod negative;
 mod report;
-mod small;
 mod speed;

@@ -10,12 +10,12 @@ use rand::Rng;
 use tokio::time::{Instant, sleep};
 
 use super::limiter::{self, Weight};
-use super::process::{NodePlan, NodeProcess};
+use super::process::{NodeProcess, NodeSpec};
 use super::{Cluster, ports};
 use crate::proxy::{LinkFaults, Proxy};
 
 /// How often a cluster is tried again on other ports, since another process took one of them in between.
-const PORT_TRIES: usize = 5;
+const PORT_ATTEMPTS_MAX: usize = 5;
 /// How long a process may take to listen.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// After so many entries a group builds a snapshot, with [`Builder::tiny_snapshots`].
@@ -23,19 +23,19 @@ pub const TINY_SNAPSHOT_ENTRIES: u64 = 20;
 
 /// A cluster to be.
 #[derive(Clone, Debug)]
-pub struct Builder {
+pub struct ClusterBuilder {
     nodes: u64,
     controllers: u64,
     shards: u32,
     zones: Vec<String>,
     settings: BTreeMap<String, String>,
-    variables: Vec<(String, String)>,
+    env_vars: Vec<(String, String)>,
     link_faults: Option<LinkFaults>,
     http: bool,
     weight: Option<Weight>,
 }
 
-impl Default for Builder {
+impl Default for ClusterBuilder {
     fn default() -> Self {
         // Small enough that many processes fit into a small machine.
         // And leaders and replicas that stay where a test finds them; the tests of their balance say otherwise.
@@ -45,14 +45,14 @@ impl Default for Builder {
             ("balance_replicas_after_ms", 0),
         ];
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_string())).into();
-        let (zones, variables) = Default::default();
+        let (zones, env_vars) = Default::default();
         Self {
             nodes: 3,
             controllers: 3,
             shards: 10,
             zones,
             settings,
-            variables,
+            env_vars,
             link_faults: None,
             http: false,
             weight: None,
@@ -60,7 +60,7 @@ impl Default for Builder {
     }
 }
 
-impl Builder {
+impl ClusterBuilder {
     /// How many nodes; their ids begin with 1.
     pub fn nodes(self, nodes: u64) -> Self {
         Self { nodes, ..self }
@@ -88,9 +88,9 @@ impl Builder {
     }
 
     /// Variables in the environment of every node.
-    pub fn variables(self, variables: &[(&str, &str)]) -> Self {
+    pub fn env_vars(self, env_vars: &[(&str, &str)]) -> Self {
         let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
-        Self { variables: variables.iter().map(owned).collect(), ..self }
+        Self { env_vars: env_vars.iter().map(owned).collect(), ..self }
     }
 
     /// Snapshots after every few entries.
@@ -100,11 +100,11 @@ impl Builder {
 
     /// Moves slow enough to be caught in the act: chunks of 1 KiB, so many bytes per second. Most of them come as tables all the same.
     pub fn slow_moves(self, bytes_per_second: u64) -> Self {
-        self.setting("chunk_bytes", 1024).setting("move_bytes_per_second", bytes_per_second).tiny_tables()
+        self.setting("chunk_bytes", 1024).setting("move_bytes_per_second", bytes_per_second).tiny_ssts()
     }
 
     /// Whatever brings some rows brings them as a table.
-    pub fn tiny_tables(self) -> Self {
+    pub fn tiny_ssts(self) -> Self {
         self.setting("bulk_bytes_min", 300)
     }
 
@@ -128,26 +128,27 @@ impl Builder {
         let weight = self.weight.unwrap_or(if self.nodes < 5 { Weight::Light } else { Weight::Medium });
         let permit = limiter::acquire(weight).await;
         let env = Environment::real();
-        for attempt in 1..=PORT_TRIES {
-            let dir = tempfile::Builder::new().prefix("flotilla-").disable_cleanup(keeps()).tempdir();
+        for attempt in 1..=PORT_ATTEMPTS_MAX {
+            let dir =
+                tempfile::Builder::new().prefix("flotilla-").disable_cleanup(should_keep_dirs()).tempdir();
             let dir = dir.expect("a temporary directory");
-            let (nodes, proxies) = self.processes(dir.path()).await;
-            if let Err(why) = listening(&nodes).await {
-                assert!(attempt < PORT_TRIES && why.contains("cannot listen"), "{why}");
+            let (nodes, proxies) = self.spawn_nodes(dir.path()).await;
+            if let Err(reason) = wait_listening(&nodes).await {
+                assert!(attempt < PORT_ATTEMPTS_MAX && reason.contains("cannot listen"), "{reason}");
                 continue;
             }
             let cluster = Cluster { nodes, proxies, dir, env, _permit: permit };
-            cluster.wait_born().await;
+            cluster.wait_bootstrapped().await;
             return cluster;
         }
         unreachable!("the last attempt asserts or returns")
     }
 
-    async fn processes(&self, dir: &Path) -> (BTreeMap<u64, NodeProcess>, BTreeMap<u64, Proxy>) {
+    async fn spawn_nodes(&self, dir: &Path) -> (BTreeMap<u64, NodeProcess>, BTreeMap<u64, Proxy>) {
         let cluster = format!("{:032x}", rand::rng().random::<u128>());
         let ids = 1..=self.nodes;
         let listen: BTreeMap<u64, String> =
-            ids.clone().map(|node| (node, format!("127.0.0.1:{}", ports::free()))).collect();
+            ids.clone().map(|node| (node, format!("127.0.0.1:{}", ports::allocate()))).collect();
         let mut proxies = BTreeMap::new();
         if let Some(link_faults) = self.link_faults {
             for (node, address) in &listen {
@@ -162,19 +163,19 @@ impl Builder {
             self.settings.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
         let settings = format!("[settings]\n{settings}");
         let zones: BTreeMap<u64, String> = ids.clone().zip(self.zones.iter().cloned()).collect();
-        let plan = |node| NodePlan {
+        let spec = |node| NodeSpec {
             node,
             cluster: cluster.clone(),
             listen: listen[&node].clone(),
             advertise: advertise(node),
-            http: self.http.then(|| format!("127.0.0.1:{}", ports::free())),
+            http: self.http.then(|| format!("127.0.0.1:{}", ports::allocate())),
             controllers: (1..=self.controllers).map(|node| (node, advertise(node))).collect(),
             shards: self.shards,
             zone: zones.get(&node).cloned().unwrap_or_default(),
             settings: settings.clone(),
-            variables: self.variables.clone(),
+            env_vars: self.env_vars.clone(),
         };
-        let nodes: BTreeMap<_, _> = ids.map(|node| (node, NodeProcess::new(plan(node), dir))).collect();
+        let nodes: BTreeMap<_, _> = ids.map(|node| (node, NodeProcess::new(spec(node), dir))).collect();
         for (node, process) in &nodes {
             process.start(*node <= self.controllers);
         }
@@ -183,23 +184,27 @@ impl Builder {
 }
 
 /// Whether directories stay after the test, for people who look into one.
-fn keeps() -> bool {
+fn should_keep_dirs() -> bool {
     std::env::var_os("KEEP_CLUSTERS").is_some()
 }
 
 /// Waits until every process accepts connections; says why one does not.
-async fn listening(nodes: &BTreeMap<u64, NodeProcess>) -> Result<(), String> {
-    let until = Instant::now() + LISTEN_TIMEOUT;
+async fn wait_listening(nodes: &BTreeMap<u64, NodeProcess>) -> Result<(), String> {
+    let deadline = Instant::now() + LISTEN_TIMEOUT;
     for process in nodes.values() {
-        let address = &process.plan().listen;
+        let address = &process.spec().listen;
         while tokio::net::TcpStream::connect(address).await.is_err() {
-            if let Some(status) = process.ended() {
-                return Err(format!("node {} ended ({status}):\n{}", process.plan().node, process.tail()));
+            if let Some(status) = process.exit_status() {
+                return Err(format!(
+                    "node {} ended ({status}):\n{}",
+                    process.spec().node,
+                    process.log_tail()
+                ));
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Err(format!(
                     "{address} does not listen after {LISTEN_TIMEOUT:?}:\n{}",
-                    process.tail()
+                    process.log_tail()
                 ));
             }
             sleep(Duration::from_millis(20)).await;

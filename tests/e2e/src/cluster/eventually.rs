@@ -5,29 +5,35 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How often to look.
-pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Asks `probe` again and again until it answers `Ok`; past the deadline the test fails with its last reason.
-pub async fn eventually<T>(what: &str, within: Duration, probe: impl AsyncFnMut() -> Result<T, String>) -> T {
-    asking_every(LOOK_INTERVAL, what, within, probe).await
+/// Asks `check` again and again until it answers `Ok`; past the deadline the test fails with its last reason.
+pub async fn eventually<T>(
+    description: &str,
+    time_limit: Duration,
+    check: impl AsyncFnMut() -> Result<T, String>,
+) -> T {
+    eventually_with_interval(POLL_INTERVAL, description, time_limit, check).await
 }
 
 /// The same, with this much time between two looks.
-pub(super) async fn asking_every<T>(
+pub(super) async fn eventually_with_interval<T>(
     interval: Duration,
-    what: &str,
-    within: Duration,
-    mut probe: impl AsyncFnMut() -> Result<T, String>,
+    description: &str,
+    time_limit: Duration,
+    mut check: impl AsyncFnMut() -> Result<T, String>,
 ) -> T {
-    let until = Instant::now() + within;
-    let mut why = "it was never asked".to_owned();
-    while let Some(left) = until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
-        match timeout(left, Box::pin(probe())).await {
-            Ok(Ok(done)) => return done,
-            Ok(Err(reason)) => why = reason,
-            Err(_) => why = format!("the last look did not end (before: {why})"),
+    let deadline = Instant::now() + time_limit;
+    let mut last_reason = "it was never asked".to_owned();
+    while let Some(remaining) =
+        deadline.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero())
+    {
+        match timeout(remaining, Box::pin(check())).await {
+            Ok(Ok(value)) => return value,
+            Ok(Err(reason)) => last_reason = reason,
+            Err(_) => last_reason = format!("the last look did not end (before: {last_reason})"),
         }
         sleep(interval).await;
     }
-    panic!("{what}: not within {within:?}: {why}");
+    panic!("{description}: not within {time_limit:?}: {last_reason}");
 }

@@ -17,7 +17,7 @@ const WEIGHT_PER_CPU: usize = 6;
 const CPUS_MIN: usize = 2;
 const CPUS_MAX: usize = 4;
 /// The limit on open files to ask for. Several tests at once hold a thousand connections each.
-const OPEN_FILES: u64 = 1 << 16;
+const OPEN_FILES_LIMIT: u64 = 1 << 16;
 
 /// How much of the machine a test uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,7 +41,7 @@ static CAPACITY: LazyLock<Semaphore> = LazyLock::new(|| {
 
 thread_local! {
     /// The permit of the test that runs on this thread.
-    static HELD: RefCell<Weak<SemaphorePermit<'static>>> = const { RefCell::new(Weak::new()) };
+    static THREAD_PERMIT: RefCell<Weak<SemaphorePermit<'static>>> = const { RefCell::new(Weak::new()) };
 }
 
 /// Waits, in order of arrival, until `weight` fits beside the tests that are running.
@@ -50,19 +50,19 @@ thread_local! {
 /// for a second permit would deadlock. A test is identified by its thread, so call this from the body of the
 /// test, not from a spawned task.
 pub async fn acquire(weight: Weight) -> Permit {
-    if let Some(held) = HELD.with_borrow(Weak::upgrade) {
+    if let Some(held) = THREAD_PERMIT.with_borrow(Weak::upgrade) {
         return held;
     }
     let permit = Arc::new(CAPACITY.acquire_many(weight as u32).await.expect("the semaphore is never closed"));
-    HELD.set(Arc::downgrade(&permit));
+    THREAD_PERMIT.set(Arc::downgrade(&permit));
     permit
 }
 
 fn raise_open_files_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.map_or(OPEN_FILES, |maximum| maximum.min(OPEN_FILES));
-    if current.is_some_and(|current| current < wanted) {
-        setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
+    let target = maximum.map_or(OPEN_FILES_LIMIT, |maximum| maximum.min(OPEN_FILES_LIMIT));
+    if current.is_some_and(|current| current < target) {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(target), maximum })
             .expect("it is within the hard limit");
     }
 }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_test_holds_one_permit_however_often_it_asks() {
+    async fn repeated_acquire_reuses_the_permit() {
         let capacity = CAPACITY.available_permits();
         let first = acquire(Weight::Heavy).await;
         let second = acquire(Weight::Light).await;

@@ -37,16 +37,16 @@ use flotilla_client::{Client, ClientOptions};
 use flotilla_env::Environment;
 use tempfile::TempDir;
 
-pub use admin::{Groups, key_of, new_groups, shards_of};
-pub use builder::{Builder, TINY_SNAPSHOT_ENTRIES};
+pub use admin::{GroupSpecs, key_in_shard, new_groups, shards_of};
+pub use builder::{ClusterBuilder, TINY_SNAPSHOT_ENTRIES};
 pub use eventually::eventually;
 pub use flotilla_test_support::ports;
-pub use grpc::Wish;
-pub use process::{NodePlan, NodeProcess};
-pub use view::{Seen, View};
+pub use grpc::AdminRequest;
+pub use process::{NodeProcess, NodeSpec};
+pub use view::{ClusterView, NodeReplica};
 
 use crate::proxy::Proxy;
-use binary::Run;
+use binary::CommandOutput;
 
 /// How long one call of a test's client may take, retries included: longer than any pause that a test makes.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,8 +63,8 @@ pub struct Cluster {
 
 impl Cluster {
     /// A cluster to be.
-    pub fn builder() -> Builder {
-        Builder::default()
+    pub fn builder() -> ClusterBuilder {
+        ClusterBuilder::default()
     }
 
     /// A node's process.
@@ -94,16 +94,16 @@ impl Cluster {
 
     /// Where clients reach the nodes.
     pub fn endpoints(&self) -> Vec<String> {
-        self.nodes.values().map(|process| process.plan().advertise.clone()).collect()
+        self.nodes.values().map(|process| process.spec().advertise.clone()).collect()
     }
 
     /// A new client, with a session of its own.
     pub async fn client(&self) -> Client {
-        self.client_with(CLIENT_TIMEOUT).await
+        self.client_with_timeout(CLIENT_TIMEOUT).await
     }
 
     /// A new client whose calls have so much time.
-    pub async fn client_with(&self, timeout: Duration) -> Client {
+    pub async fn client_with_timeout(&self, timeout: Duration) -> Client {
         let options = ClientOptions::new(self.endpoints()).timeout(timeout);
         // A world of its own: it shares no connection with other clients.
         let connected = Box::pin(Client::connect_with(options, &Environment::real())).await;
@@ -111,12 +111,12 @@ impl Cluster {
     }
 
     /// Runs `flotilla` with this cluster's endpoints and a generous timeout.
-    pub async fn flotilla(&self, arguments: &[&str]) -> Run {
-        self.flotilla_within("60s", arguments).await
+    pub async fn flotilla(&self, arguments: &[&str]) -> CommandOutput {
+        self.flotilla_with_timeout("60s", arguments).await
     }
 
     /// Runs `flotilla` with this cluster's endpoints and this timeout.
-    pub async fn flotilla_within(&self, timeout: &str, arguments: &[&str]) -> Run {
+    pub async fn flotilla_with_timeout(&self, timeout: &str, arguments: &[&str]) -> CommandOutput {
         let endpoints = self.endpoints().join(",");
         let mut all = vec!["--endpoints", &endpoints, "--timeout", timeout];
         all.extend(arguments);
@@ -124,17 +124,17 @@ impl Cluster {
     }
 
     /// Runs `flotilla-lab` with this cluster's endpoints and a generous timeout.
-    pub async fn lab(&self, arguments: &[&str]) -> Run {
+    pub async fn lab(&self, arguments: &[&str]) -> CommandOutput {
         let endpoints = self.endpoints().join(",");
-        binary::lab(&[&["--endpoints", &endpoints, "--timeout", "60s"], arguments].concat()).await
+        binary::run_lab(&[&["--endpoints", &endpoints, "--timeout", "60s"], arguments].concat()).await
     }
 
     /// What every running node says of itself now. Asked directly, also where proxies stand before the nodes.
-    pub async fn view(&self) -> View {
+    pub async fn view(&self) -> ClusterView {
         let running = self.nodes.iter().filter(|(_, process)| process.is_running());
         let addresses: Vec<_> =
-            running.map(|(node, process)| (*node, process.plan().listen.clone())).collect();
-        View::take(&self.env, &addresses).await
+            running.map(|(node, process)| (*node, process.spec().listen.clone())).collect();
+        ClusterView::collect(&self.env, &addresses).await
     }
 
     /// Kills these nodes at once.

@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use flotilla_proto::kv_v1::ShardPhase;
 
-use super::view::digest;
-use super::{Cluster, View, eventually};
+use super::view::fetch_digest;
+use super::{Cluster, ClusterView, eventually};
 
 /// How long replicas may take to be at the same index at once.
-const WITHIN: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Cluster {
     /// Ends a test: replicas hold the same bytes, nobody serves what another serves, no node panicked or died unasked.
     pub async fn finish(self) {
         self.check_digests().await;
-        one_server_each(&self.view().await).unwrap_or_else(|why| panic!("{why}"));
-        self.check_logs();
+        check_single_owner(&self.view().await).unwrap_or_else(|reason| panic!("{reason}"));
+        self.check_process_health();
     }
 
     /// Replicas of a group at the same applied index have equal digests. (Not seen: replicas on nodes that are down.)
@@ -28,19 +28,19 @@ impl Cluster {
             .flat_map(|status| status.replicas.iter().map(|replica| replica.gid))
             .collect();
         for gid in gids {
-            eventually(&format!("the replicas of group {gid} can be compared"), WITHIN, async || {
+            eventually(&format!("the replicas of group {gid} can be compared"), WAIT_TIMEOUT, async || {
                 let view = self.view().await;
-                let nodes: Vec<u64> = view.replicas(gid).map(|seen| seen.node).collect();
-                self.compare(gid, &nodes).await
+                let nodes: Vec<u64> = view.replicas(gid).map(|entry| entry.node).collect();
+                self.compare_digests(gid, &nodes).await
             })
             .await;
         }
     }
 
-    async fn compare(&self, gid: u64, nodes: &[u64]) -> Result<(), String> {
+    async fn compare_digests(&self, gid: u64, nodes: &[u64]) -> Result<(), String> {
         let mut found: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         for node in nodes {
-            found.insert(*node, digest(&self.env, &self.node(*node).plan().listen, gid).await?);
+            found.insert(*node, fetch_digest(&self.env, &self.node(*node).spec().listen, gid).await?);
         }
         let indices: BTreeSet<u64> = found.values().map(|(applied, _)| *applied).collect();
         if indices.len() > 1 {
@@ -55,7 +55,7 @@ impl Cluster {
     }
 
     /// No node panicked, and none died unasked. (Not seen: a panic whose message never reached the log.)
-    pub fn check_logs(&self) {
+    pub fn check_process_health(&self) {
         for (node, process) in &self.nodes {
             let log = process.log_text();
             let panic = log.lines().find(|line| line.contains("panicked at"));
@@ -63,10 +63,10 @@ impl Cluster {
                 panic.is_none(),
                 "node {node} panicked: {}\n{}",
                 panic.unwrap_or_default(),
-                process.tail()
+                process.log_tail()
             );
-            if let Some(status) = process.ended() {
-                panic!("node {node} ended unasked with {status}:\n{}", process.tail());
+            if let Some(status) = process.exit_status() {
+                panic!("node {node} ended unasked with {status}:\n{}", process.log_tail());
             }
         }
     }
@@ -74,8 +74,8 @@ impl Cluster {
 
 /// At one moment no two leaders say that they serve a shard at the same configuration. The moment is not quite one: nodes
 /// answer one after the other, so only equal configuration numbers count.
-pub fn one_server_each(view: &View) -> Result<(), String> {
-    let mut servers: BTreeMap<(u32, u64), u64> = BTreeMap::new();
+pub fn check_single_owner(view: &ClusterView) -> Result<(), String> {
+    let mut owners: BTreeMap<(u32, u64), u64> = BTreeMap::new();
     let gids: BTreeSet<u64> =
         view.nodes.values().flat_map(|status| status.replicas.iter().map(|replica| replica.gid)).collect();
     for gid in gids {
@@ -84,7 +84,7 @@ pub fn one_server_each(view: &View) -> Result<(), String> {
             if !matches!(shard.phase(), ShardPhase::Serving | ShardPhase::Gcing) {
                 continue;
             }
-            if let Some(other) = servers.insert((shard.shard, shard.config), gid) {
+            if let Some(other) = owners.insert((shard.shard, shard.config), gid) {
                 let (shard, config) = (shard.shard, shard.config);
                 return Err(format!("groups {other} and {gid} both serve shard {shard} at config {config}"));
             }
@@ -98,8 +98,8 @@ mod tests {
     use super::*;
     use flotilla_proto::kv_v1::{GetStatusResponse, GroupStatus, ReplicaStatus, ShardStatus};
 
-    fn view(shards: &[(u64, u32, u64)]) -> View {
-        let mut view = View::default();
+    fn view(shards: &[(u64, u32, u64)]) -> ClusterView {
+        let mut view = ClusterView::default();
         for (gid, shard, config) in shards {
             let shard = ShardStatus {
                 shard: *shard,
@@ -116,9 +116,9 @@ mod tests {
     }
 
     #[test]
-    fn two_servers_of_one_shard_are_flagged() {
-        assert_eq!(one_server_each(&view(&[(1, 0, 5), (2, 1, 5)])), Ok(()));
-        assert_eq!(one_server_each(&view(&[(1, 0, 5), (2, 0, 6)])), Ok(()), "asked at different moments");
-        assert!(one_server_each(&view(&[(1, 0, 5), (2, 0, 5)])).is_err());
+    fn two_owners_of_one_shard_are_detected() {
+        assert_eq!(check_single_owner(&view(&[(1, 0, 5), (2, 1, 5)])), Ok(()));
+        assert_eq!(check_single_owner(&view(&[(1, 0, 5), (2, 0, 6)])), Ok(()), "asked at different moments");
+        assert!(check_single_owner(&view(&[(1, 0, 5), (2, 0, 5)])).is_err());
     }
 }

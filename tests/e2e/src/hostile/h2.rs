@@ -39,12 +39,12 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// A header block: every field literal, never indexed, not compressed.
-pub fn block(fields: &[(&str, &str)]) -> Vec<u8> {
+pub fn header_block(fields: &[(&str, &str)]) -> Vec<u8> {
     let mut out = Vec::new();
     for (name, value) in fields {
         out.push(0);
         for text in [name, value] {
-            integer(&mut out, text.len());
+            encode_hpack_integer(&mut out, text.len());
             out.extend_from_slice(text.as_bytes());
         }
     }
@@ -52,7 +52,7 @@ pub fn block(fields: &[(&str, &str)]) -> Vec<u8> {
 }
 
 // HPACK's integer with a prefix of seven bits.
-fn integer(out: &mut Vec<u8>, value: usize) {
+fn encode_hpack_integer(out: &mut Vec<u8>, value: usize) {
     if value < 127 {
         return out.push(value as u8);
     }
@@ -66,30 +66,30 @@ fn integer(out: &mut Vec<u8>, value: usize) {
 }
 
 /// The header block of a gRPC call.
-pub fn call(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
+pub fn grpc_headers(path: &str, extra_headers: &[(&str, &str)]) -> Vec<u8> {
     let mut fields = vec![(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "a")];
-    if !more.iter().any(|(name, _)| *name == "content-type") {
+    if !extra_headers.iter().any(|(name, _)| *name == "content-type") {
         fields.push(("content-type", "application/grpc"));
     }
     fields.push(("te", "trailers"));
-    fields.extend(more);
-    block(&fields)
+    fields.extend(extra_headers);
+    header_block(&fields)
 }
 
 /// A gRPC message as it stands in DATA frames; the length may lie.
-pub fn message(compressed: u8, length: u32, body: &[u8]) -> Vec<u8> {
+pub fn grpc_message(compressed: u8, length: u32, body: &[u8]) -> Vec<u8> {
     [&[compressed][..], &length.to_be_bytes(), body].concat()
 }
 
 /// A gRPC message that tells the truth.
-pub fn honest(body: &[u8]) -> Vec<u8> {
-    message(0, u32::try_from(body.len()).expect("messages are short"), body)
+pub fn valid_grpc_message(body: &[u8]) -> Vec<u8> {
+    grpc_message(0, u32::try_from(body.len()).expect("messages are short"), body)
 }
 
 /// A connection. Whatever a write answers is the other side's right: it may hang up at any moment.
-pub struct Raw(TcpStream);
+pub struct RawConnection(TcpStream);
 
-impl Raw {
+impl RawConnection {
     /// Connects, saying nothing.
     pub async fn connect(address: &str) -> Self {
         let stream = TcpStream::connect(address).await;
@@ -97,43 +97,43 @@ impl Raw {
     }
 
     /// Connects and says what every client says.
-    pub async fn greet(address: &str, settings: &[u8]) -> Self {
+    pub async fn handshake(address: &str, settings: &[u8]) -> Self {
         let mut raw = Self::connect(address).await;
-        raw.say(&[PREFACE, &frame(SETTINGS, 0, 0, settings)].concat()).await;
+        raw.write(&[PREFACE, &frame(SETTINGS, 0, 0, settings)].concat()).await;
         raw
     }
 
     /// Writes; false: the other side hung up, or does not read.
-    pub async fn say(&mut self, bytes: &[u8]) -> bool {
+    pub async fn write(&mut self, bytes: &[u8]) -> bool {
         matches!(timeout(WRITE_TIMEOUT, self.0.write_all(bytes)).await, Ok(Ok(())))
     }
 
     /// Opens a stream with these headers and this much of a body; the frames are cut to what every server takes.
-    pub async fn send(&mut self, stream: u32, headers: &[u8], body: &[u8], end: bool) -> bool {
+    pub async fn send_request(&mut self, stream: u32, headers: &[u8], body: &[u8], end_stream: bool) -> bool {
         let mut bytes = frame(HEADERS, END_HEADERS, stream, headers);
         let mut chunks = body.chunks(16_384).peekable();
         while let Some(chunk) = chunks.next() {
-            let flags = if end && chunks.peek().is_none() { END_STREAM } else { 0 };
+            let flags = if end_stream && chunks.peek().is_none() { END_STREAM } else { 0 };
             bytes.extend(frame(DATA, flags, stream, chunk));
         }
-        self.say(&bytes).await
+        self.write(&bytes).await
     }
 
-    /// The same as [`Raw::drain`] where something must come: a busy node has ten seconds for its first byte. Gives how many came.
-    pub async fn answer(&mut self, quiet: Duration) -> usize {
+    /// The same as [`RawConnection::drain`] where something must come: a busy node has ten seconds for its first byte. Gives how many came.
+    pub async fn read_response(&mut self, idle_timeout: Duration) -> usize {
         drop(timeout(Duration::from_secs(10), self.0.peek(&mut [0])).await);
-        self.drain(quiet).await.0
+        self.drain(idle_timeout).await.0
     }
 
     /// Reads and forgets until nothing comes for so long, or the other side hangs up. Gives how many bytes came and
     /// whether it hung up.
-    pub async fn drain(&mut self, quiet: Duration) -> (usize, bool) {
-        let (mut all, mut buffer) = (0, vec![0; 16_384]);
+    pub async fn drain(&mut self, idle_timeout: Duration) -> (usize, bool) {
+        let (mut total, mut buffer) = (0, vec![0; 16_384]);
         loop {
-            match timeout(quiet, self.0.read(&mut buffer)).await {
-                Ok(Ok(0) | Err(_)) => return (all, true),
-                Ok(Ok(many)) => all += many,
-                Err(_) => return (all, false),
+            match timeout(idle_timeout, self.0.read(&mut buffer)).await {
+                Ok(Ok(0) | Err(_)) => return (total, true),
+                Ok(Ok(count)) => total += count,
+                Err(_) => return (total, false),
             }
         }
     }

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_e2e::cluster::binary::{Down, local};
+use flotilla_e2e::cluster::binary::{DownGuard, run_local};
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::{Cluster, binary, ports};
 use serde_json::Value;
 
 const NODES: &str = "1,2,3";
 
-async fn cluster() -> Arc<Cluster> {
+async fn start_cluster() -> Arc<Cluster> {
     let cluster = Arc::new(Cluster::builder().shards(16).weight(Weight::Medium).start().await);
     let groups = [format!("1={NODES}"), format!("2={NODES}")];
     cluster.flotilla(&["ctl", "join", &groups[0], &groups[1], "--wait"]).await.expect(0, &[]);
@@ -19,9 +19,10 @@ async fn cluster() -> Arc<Cluster> {
 }
 
 /// A short run on few keys; its report.
-async fn bench(cluster: &Cluster, more: &[&str]) -> Value {
-    let few = ["--json", "--keys", "200", "--value-size", "64", "--warm-up", "200ms", "--clients", "8"];
-    let arguments = [&["bench"], &few[..], more].concat();
+async fn bench(cluster: &Cluster, extra_args: &[&str]) -> Value {
+    let common_args =
+        ["--json", "--keys", "200", "--value-size", "64", "--warm-up", "200ms", "--clients", "8"];
+    let arguments = [&["bench"], &common_args[..], extra_args].concat();
     cluster.lab(&arguments).await.expect(0, &[]).json()
 }
 
@@ -30,8 +31,8 @@ fn number(report: &Value, field: &str) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_operation_is_measured_and_checked() {
-    let cluster = cluster().await;
+async fn bench_measures_and_verifies_every_operation() {
+    let cluster = start_cluster().await;
     for op in ["put", "get", "append", "mixed", "scan"] {
         let report = bench(&cluster, &["--op", op, "--duration", "1s"]).await;
         assert_eq!((report["target"].as_str(), report["op"].as_str()), (Some("flotilla"), Some(op)));
@@ -48,8 +49,8 @@ async fn every_operation_is_measured_and_checked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_leader_is_a_gap_that_everybody_on_the_schedule_feels() {
-    let cluster = cluster().await;
+async fn open_loop_bench_accounts_for_a_paused_leader() {
+    let cluster = start_cluster().await;
     let running = cluster.clone();
     let run = tokio::spawn(async move { bench(&running, &["--rate", "100", "--duration", "12s"]).await });
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -69,27 +70,30 @@ async fn a_silent_leader_is_a_gap_that_everybody_on_the_schedule_feels() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn moves_are_measured() {
-    let cluster = cluster().await;
+async fn bench_move_reports_pauses_and_throughput() {
+    let cluster = start_cluster().await;
     let arguments = ["bench", "move", "--json", "--moves", "2", "--shard-bytes", "2000000", "--peace", "1s"];
     let rates = ["--rate", "100", "--other-rate", "100"];
     let report = cluster.lab(&[&arguments[..], &rates].concat()).await.expect(0, &[]).json();
     assert_eq!((number(&report, "moves"), number(&report, "bytes")), (2.0, 4_000_000.0), "{report}");
     let positive = ["mb_per_s", "pause_p50_ms", "pause_max_ms", "other_gap_max_ms", "baseline_gap_max_ms"];
     assert!(positive.iter().all(|field| number(&report, field) > 0.0), "{report}");
-    let of_groups = ["group_gap_p50_ms", "group_gap_max_ms", "baseline_group_gap_max_ms"];
-    let late = ["hiccup_max_ms", "baseline_hiccup_max_ms"];
-    assert!(late.iter().all(|field| number(&report, field) > 0.0), "no nap ends on the dot: {report}");
-    assert!(of_groups.iter().all(|field| number(&report, field) > 0.0), "{report}");
+    let group_fields = ["group_gap_p50_ms", "group_gap_max_ms", "baseline_group_gap_max_ms"];
+    let hiccup_fields = ["hiccup_max_ms", "baseline_hiccup_max_ms"];
+    assert!(
+        hiccup_fields.iter().all(|field| number(&report, field) > 0.0),
+        "no nap ends on the dot: {report}"
+    );
+    assert!(group_fields.iter().all(|field| number(&report, field) > 0.0), "{report}");
     assert!(number(&report, "pause_p50_ms") <= number(&report, "pause_max_ms"), "{report}");
     assert!(number(&report, "checks") > 1000.0 && number(&report, "violations") == 0.0, "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_moves_are_measured_and_their_rows_read_back() {
-    let cluster = cluster().await;
+async fn idle_bench_move_verifies_moved_rows() {
+    let cluster = start_cluster().await;
     let arguments = ["bench", "move", "--idle", "--moves", "2", "--shard-bytes", "819200", "--peace", "10ms"];
-    let run = async |more| cluster.lab(&[&arguments[..], &[more]].concat()).await;
+    let run = async |extra_args| cluster.lab(&[&arguments[..], &[extra_args]].concat()).await;
     let report = run("--json").await.expect(0, &[]).json();
     assert_eq!((number(&report, "bytes"), number(&report, "checks")), (1_638_400.0, 100.0), "{report}");
     assert!(number(&report, "mb_per_s") > 0.0 && number(&report, "memory_mib") >= 0.0, "{report}");
@@ -99,17 +103,19 @@ async fn idle_moves_are_measured_and_their_rows_read_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restarts_are_measured() {
+async fn bench_restart_reports_write_gaps() {
     let _permit = limiter::acquire(Weight::Medium).await;
-    let home = tempfile::tempdir().expect("a temporary directory");
-    let dir = home.path().join("cluster");
-    let base = ports::free_run(204, &[1, 2, 3, 101, 102, 103, 201, 202, 203]);
-    let _down = Down(&dir);
-    local("up", &dir, &["--base-port", &base.to_string(), "--shards", "8", "--detach"]).await.expect(0, &[]);
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = temp_dir.path().join("cluster");
+    let base = ports::allocate_with_offsets(204, &[1, 2, 3, 101, 102, 103, 201, 202, 203]);
+    let _down = DownGuard(&dir);
+    run_local("up", &dir, &["--base-port", &base.to_string(), "--shards", "8", "--detach"])
+        .await
+        .expect(0, &[]);
     let endpoints = [1, 2, 3].map(|node| format!("127.0.0.1:{}", base + node)).join(",");
-    let place = ["bench", "restart", "--endpoints", &endpoints, "--dir", dir.to_str().expect("UTF-8")];
-    let what = ["--json", "--writers", "1", "--transfers", "2", "--rounds", "1", "--kills", "1"];
-    let report = binary::lab(&[&place[..], &what].concat()).await.expect(0, &[]).json();
+    let target_args = ["bench", "restart", "--endpoints", &endpoints, "--dir", dir.to_str().expect("UTF-8")];
+    let workload_args = ["--json", "--writers", "1", "--transfers", "2", "--rounds", "1", "--kills", "1"];
+    let report = binary::run_lab(&[&target_args[..], &workload_args].concat()).await.expect(0, &[]).json();
     for (event, count) in [("baseline", 6.0), ("transfer", 2.0), ("restart", 3.0), ("kill", 1.0)] {
         let gaps = ["gap_p50_ms", "gap_max_ms"].map(|field| number(&report[event], field));
         assert!(number(&report[event], "count") == count && gaps[0] > 0.0 && gaps.is_sorted(), "{report}");

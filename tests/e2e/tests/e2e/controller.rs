@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flotilla_client::{Client, ClientError};
-use flotilla_e2e::cluster::{Cluster, Wish, eventually, new_groups, shards_of};
+use flotilla_e2e::cluster::{AdminRequest, Cluster, eventually, new_groups, shards_of};
 use flotilla_env::net::ConnectionClass;
 use flotilla_proto::ctrl_v1::{Code, GroupState, Join, Leave, Move, NewGroup, ShardConfig};
 use flotilla_types::GroupId;
@@ -17,10 +17,10 @@ use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
-const ALL: &[u64] = &[1, 2, 3];
+const ALL_NODES: &[u64] = &[1, 2, 3];
 
 /// How many shards each group owns.
-fn counts(config: &ShardConfig) -> BTreeMap<u64, usize> {
+fn shard_counts(config: &ShardConfig) -> BTreeMap<u64, usize> {
     let mut counts = BTreeMap::new();
     for gid in &config.shards {
         *counts.entry(*gid).or_default() += 1;
@@ -31,25 +31,25 @@ fn counts(config: &ShardConfig) -> BTreeMap<u64, usize> {
 /// Every shard is on one of these groups, and none has two more than another.
 #[track_caller]
 fn assert_balanced(config: &ShardConfig, gids: &[u64]) {
-    let mut counts = counts(config);
+    let mut counts = shard_counts(config);
     for gid in gids {
         counts.entry(*gid).or_default();
     }
     let named: BTreeSet<u64> = counts.keys().copied().collect();
     assert_eq!(named, gids.iter().copied().collect(), "{config:?}");
-    let (least, most) = (counts.values().min(), counts.values().max());
-    assert!(most.zip(least).is_some_and(|(most, least)| most - least <= 1), "{counts:?}");
+    let (min, max) = (counts.values().min(), counts.values().max());
+    assert!(max.zip(min).is_some_and(|(max, min)| max - min <= 1), "{counts:?}");
 }
 
 /// The nodes of a group's replicas, as the directory has them.
 async fn members(cluster: &Cluster, client: &Client, gid: u64) -> Vec<u64> {
-    let directory = cluster.directory(client).await;
-    let group = directory.group(gid).unwrap_or_else(|| panic!("no group {gid} in {directory:?}"));
+    let registry = cluster.registry(client).await;
+    let group = registry.group(gid).unwrap_or_else(|| panic!("no group {gid} in {registry:?}"));
     group.replicas.iter().map(|replica| replica.node).collect()
 }
 
 /// Every configuration from 1 on.
-async fn history(client: &Client, latest: u64) -> Vec<ShardConfig> {
+async fn config_history(client: &Client, latest: u64) -> Vec<ShardConfig> {
     let mut history = Vec::new();
     for num in 1..=latest {
         let config =
@@ -60,19 +60,19 @@ async fn history(client: &Client, latest: u64) -> Vec<ShardConfig> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a1_join_and_leave() {
+async fn join_and_leave_rebalance_and_survive_restarts() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client().await;
 
-    cluster.join_only(&client, &[(1, &[1, 2, 3])]).await;
+    cluster.join_no_wait(&client, &[(1, &[1, 2, 3])]).await;
     assert_balanced(&cluster.config(&client).await, &[1]);
     assert_eq!(members(&cluster, &client, 1).await, [1, 2, 3]);
 
-    cluster.join_only(&client, &[(2, &[3, 1])]).await;
+    cluster.join_no_wait(&client, &[(2, &[3, 1])]).await;
     assert_balanced(&cluster.config(&client).await, &[1, 2]);
     assert_eq!(members(&cluster, &client, 2).await, [3, 1]);
 
-    cluster.leave_only(&client, &[1]).await;
+    cluster.leave_no_wait(&client, &[1]).await;
     assert_balanced(&cluster.config(&client).await, &[2]);
     let refused = client.admin().leave([GroupId(2)]).await.expect_err("the last group cannot leave");
     assert!(matches!(refused, ClientError::Admin { code: Code::Refused, .. }), "{refused}");
@@ -80,18 +80,22 @@ async fn a1_join_and_leave() {
     let latest = cluster.config(&client).await;
     assert_eq!(latest.num, 3, "a refusal makes no configuration");
     cluster.wait_torn_down(&client, 1).await;
-    let before = history(&client, latest.num).await;
-    for node in ALL {
+    let before = config_history(&client, latest.num).await;
+    for node in ALL_NODES {
         cluster.stop(&[*node]).await;
         cluster.restart(&[*node]);
         cluster.wait_leader(0).await;
-        assert_eq!(history(&client, latest.num).await, before, "after node {node} was stopped and started");
+        assert_eq!(
+            config_history(&client, latest.num).await,
+            before,
+            "after node {node} was stopped and started"
+        );
     }
-    cluster.kill9(ALL);
-    cluster.restart(ALL);
-    assert_eq!(history(&client, latest.num).await, before, "after all were killed and started");
+    cluster.kill9(ALL_NODES);
+    cluster.restart(ALL_NODES);
+    assert_eq!(config_history(&client, latest.num).await, before, "after all were killed and started");
     assert_eq!(
-        cluster.directory(&client).await.group(1).map(|group| group.state()),
+        cluster.registry(&client).await.group(1).map(|group| group.state()),
         Some(GroupState::TornDown)
     );
     cluster.wait_settled(&client).await;
@@ -99,16 +103,16 @@ async fn a1_join_and_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a2_move_by_hand() {
+async fn manual_move_creates_config_only_if_owner_changes() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3]), (2, &[1, 2, 3])]).await;
-    let wanted = |shard: u32| if shard < 5 { 2 } else { 1 };
+    let expected_owner = |shard: u32| if shard < 5 { 2 } else { 1 };
 
     let mut config = cluster.config(&client).await;
     for shard in 0..10 {
-        let moved = config.shards[shard as usize] != wanted(shard);
-        let num = cluster.move_only(&client, shard, wanted(shard)).await;
+        let moved = config.shards[shard as usize] != expected_owner(shard);
+        let num = cluster.move_no_wait(&client, shard, expected_owner(shard)).await;
         assert_eq!(
             num,
             config.num + u64::from(moved),
@@ -117,38 +121,38 @@ async fn a2_move_by_hand() {
         );
         config = cluster.config(&client).await;
     }
-    assert_eq!(config.shards, (0..10).map(wanted).collect::<Vec<_>>());
-    let again = cluster.move_only(&client, 0, 2).await;
-    assert_eq!(again, config.num, "nothing changed, so the number does not either");
+    assert_eq!(config.shards, (0..10).map(expected_owner).collect::<Vec<_>>());
+    let repeated = cluster.move_no_wait(&client, 0, 2).await;
+    assert_eq!(repeated, config.num, "nothing changed, so the number does not either");
     cluster.wait_settled(&client).await;
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a3_ten_admins_at_once() {
+async fn concurrent_joins_and_leaves_each_create_one_config() {
     // Ten shards: at times there are more groups than shards.
     let cluster = Cluster::builder().start().await;
     let client = cluster.client().await;
-    cluster.join_only(&client, &[(1000, &[1, 2, 3])]).await;
+    cluster.join_no_wait(&client, &[(1000, &[1, 2, 3])]).await;
     let admins = (1..=10_u64).map(|admin| {
         let cluster = &cluster;
         async move {
             let client = cluster.client().await;
             let node = 1 + admin % 3;
-            let (stays, goes) = (admin, 100 + admin);
-            cluster.join_only(&client, &[(stays, &[node])]).await;
-            cluster.join_only(&client, &[(goes, &[node])]).await;
-            cluster.leave_only(&client, &[goes]).await;
+            let (staying_gid, leaving_gid) = (admin, 100 + admin);
+            cluster.join_no_wait(&client, &[(staying_gid, &[node])]).await;
+            cluster.join_no_wait(&client, &[(leaving_gid, &[node])]).await;
+            cluster.leave_no_wait(&client, &[leaving_gid]).await;
         }
     });
     join_all(admins).await;
     let remaining: Vec<u64> = (1..=10).chain([1000]).collect();
     let config = cluster.config(&client).await;
     assert_eq!(config.num, 1 + 30, "each request made one configuration");
-    let directory = cluster.directory(&client).await;
-    let live = directory.groups.iter().filter(|group| group.gid > 0 && group.state() == GroupState::Live);
+    let registry = cluster.registry(&client).await;
+    let live = registry.groups.iter().filter(|group| group.gid > 0 && group.state() == GroupState::Live);
     assert_eq!(live.map(|group| group.gid).collect::<Vec<_>>(), remaining);
-    let mut counts = counts(&config);
+    let mut counts = shard_counts(&config);
     assert!(counts.keys().all(|gid| remaining.contains(gid)), "{config:?}");
     for gid in &remaining {
         counts.entry(*gid).or_default();
@@ -160,26 +164,27 @@ async fn a3_ten_admins_at_once() {
 
 /// How many shards at least must change owner from `old` so that every live group of `new` has its share.
 fn fewest_moves(old: &ShardConfig, new: &ShardConfig) -> usize {
-    let shares = counts(new);
-    let kept =
-        counts(old).into_iter().map(|(gid, had)| had.min(shares.get(&gid).copied().unwrap_or_default()));
+    let shares = shard_counts(new);
+    let kept = shard_counts(old)
+        .into_iter()
+        .map(|(gid, had)| had.min(shares.get(&gid).copied().unwrap_or_default()));
     old.shards.len() - kept.sum::<usize>()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a4_as_few_shards_move_as_possible() {
+async fn rebalance_moves_the_fewest_shards() {
     let cluster = Cluster::builder().shards(64).start().await;
     let client = cluster.client().await;
-    cluster.join_only(&client, &[(1, &[1])]).await;
+    cluster.join_no_wait(&client, &[(1, &[1])]).await;
     let mut old = cluster.config(&client).await;
     let steps: [(&[u64], &[u64]); 6] =
         [(&[2], &[]), (&[3, 4, 5], &[]), (&[], &[2]), (&[6], &[]), (&[], &[1, 4]), (&[7, 8], &[])];
     for (joining, leaving) in steps {
-        let groups: Vec<(u64, &[u64])> = joining.iter().map(|gid| (*gid, &ALL[..1])).collect();
+        let groups: Vec<(u64, &[u64])> = joining.iter().map(|gid| (*gid, &ALL_NODES[..1])).collect();
         if leaving.is_empty() {
-            cluster.join_only(&client, &groups).await;
+            cluster.join_no_wait(&client, &groups).await;
         } else {
-            cluster.leave_only(&client, leaving).await;
+            cluster.leave_no_wait(&client, leaving).await;
         }
         let new = cluster.config(&client).await;
         assert_eq!(new.num, old.num + 1, "several groups in one request are one configuration");
@@ -192,10 +197,11 @@ async fn a4_as_few_shards_move_as_possible() {
             .collect();
         assert_eq!(moved.len(), fewest_moves(&old, &new), "+{joining:?} -{leaving:?}: {moved:?}");
         for (from, to) in moved {
-            let fits = if leaving.is_empty() { joining.contains(&to) } else { leaving.contains(&from) };
-            assert!(fits, "+{joining:?} -{leaving:?}: a shard went from {from} to {to}");
+            let is_expected =
+                if leaving.is_empty() { joining.contains(&to) } else { leaving.contains(&from) };
+            assert!(is_expected, "+{joining:?} -{leaving:?}: a shard went from {from} to {to}");
         }
-        let live: Vec<u64> = counts(&new).into_keys().collect();
+        let live: Vec<u64> = shard_counts(&new).into_keys().collect();
         assert_balanced(&new, &live);
         old = new;
     }
@@ -204,76 +210,80 @@ async fn a4_as_few_shards_move_as_possible() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a5_every_replica_answers_the_same() {
+async fn controller_replicas_return_identical_configs() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(3, &[2, 1]), (7, &[3, 1]), (5, &[1, 2, 3])]).await;
-    cluster.move_only(&client, 0, 7).await;
+    cluster.move_no_wait(&client, 0, 7).await;
     let settled = cluster.wait_settled(&client).await;
-    let first = same_everywhere(&cluster, settled.num).await;
+    let first = assert_same_configs(&cluster, settled.num).await;
 
     let leader = cluster.wait_leader(0).await;
     cluster.stop(&[leader]).await;
     cluster.wait_leader_other_than(0, leader).await;
     cluster.restart(&[leader]);
-    assert_eq!(same_everywhere(&cluster, settled.num).await, first, "after the leader was stopped");
+    assert_eq!(assert_same_configs(&cluster, settled.num).await, first, "after the leader was stopped");
 
     // And a rebalance by another leader is one that all agree on, too.
     let num = cluster.leave(&client, &[5]).await;
-    same_everywhere(&cluster, num).await;
+    assert_same_configs(&cluster, num).await;
     cluster.finish().await;
 }
 
 /// Every replica's every configuration, by its own word; they must be equal once all have applied `latest`.
-async fn same_everywhere(cluster: &Cluster, latest: u64) -> Vec<ShardConfig> {
-    let mut said = Vec::new();
-    for node in ALL {
+async fn assert_same_configs(cluster: &Cluster, latest: u64) -> Vec<ShardConfig> {
+    let mut per_node = Vec::new();
+    for node in ALL_NODES {
         let mut configs = Vec::new();
         for num in 1..=latest {
             let config =
                 eventually(&format!("node {node} answers {num}"), Duration::from_secs(20), async || {
-                    let answer =
+                    let response =
                         cluster.query_stale(*node, Some(num)).await.map_err(|status| status.to_string())?;
-                    answer.config.ok_or(format!("it has none; its latest is {}", answer.latest))
+                    response.config.ok_or(format!("it has none; its latest is {}", response.latest))
                 })
                 .await;
             configs.push(config);
         }
-        said.push(configs);
+        per_node.push(configs);
     }
-    assert!(said.windows(2).all(|pair| pair[0] == pair[1]), "replicas differ: {said:#?}");
-    said.remove(0)
+    assert!(per_node.windows(2).all(|pair| pair[0] == pair[1]), "replicas differ: {per_node:#?}");
+    per_node.remove(0)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a6_bad_input_is_refused_and_changes_nothing() {
+async fn invalid_admin_requests_are_refused_and_change_nothing() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;
     let before = cluster.config(&client).await;
 
-    for (name, wish, code, words) in bad_wishes() {
-        let response = cluster.wish(wish).await;
+    for (name, request, code, expected_text) in invalid_requests() {
+        let response = cluster.admin_request(request).await;
         assert_eq!(response.code(), code, "{name}: {response:?}");
-        for word in words {
-            assert!(response.message.contains(word), "{name}: {:?} does not say {word:?}", response.message);
+        for fragment in expected_text {
+            assert!(
+                response.message.contains(fragment),
+                "{name}: {:?} does not say {fragment:?}",
+                response.message
+            );
         }
         assert_eq!(response.config, before.num, "{name}: the configuration changed");
     }
     assert_eq!(cluster.config(&client).await, before);
-    assert_eq!(cluster.directory(&client).await.groups.len(), 2, "the controller and group 1");
+    assert_eq!(cluster.registry(&client).await.groups.len(), 2, "the controller and group 1");
 
-    cluster.kill9(ALL);
-    cluster.restart(ALL);
-    for (name, wish, code, _) in bad_wishes() {
-        assert_eq!(cluster.wish(wish).await.code(), code, "{name}, after a restart");
+    cluster.kill9(ALL_NODES);
+    cluster.restart(ALL_NODES);
+    for (name, request, code, _) in invalid_requests() {
+        assert_eq!(cluster.admin_request(request).await.code(), code, "{name}, after a restart");
     }
     assert_eq!(cluster.config(&client).await, before);
 
     // A retry of one request acts once, and an answer lost is an answer given again.
-    let two = Wish::Join(Join { groups: new_groups(&[(2, &[1, 2, 3])]) });
-    let first = cluster.wish_as(4711, two.clone()).await;
-    let second = cluster.wish_as(4711, two).await;
+    let join_request = AdminRequest::Join(Join { groups: new_groups(&[(2, &[1, 2, 3])]) });
+    let first = cluster.admin_request_with_id(4711, join_request.clone()).await;
+    let second = cluster.admin_request_with_id(4711, join_request).await;
     assert_eq!((first.code(), &first), (Code::Ok, &second));
     assert_eq!(cluster.config(&client).await.num, before.num + 1);
     cluster.wait_settled(&client).await;
@@ -281,22 +291,23 @@ async fn a6_bad_input_is_refused_and_changes_nothing() {
 }
 
 /// What the controller must refuse, how, and which words must be in the refusal.
-fn bad_wishes() -> Vec<(&'static str, Wish, Code, &'static [&'static str])> {
-    let join =
-        |gid: u64, nodes: &[u64]| Wish::Join(Join { groups: vec![NewGroup { gid, nodes: nodes.to_vec() }] });
-    let leave = |gids: &[u64]| Wish::Leave(Leave { gids: gids.to_vec() });
-    let twice = Wish::Join(Join { groups: new_groups(&[(8, &[1]), (8, &[2])]) });
-    let half = Wish::Join(Join { groups: new_groups(&[(8, &[1]), (9, &[77])]) });
+fn invalid_requests() -> Vec<(&'static str, AdminRequest, Code, &'static [&'static str])> {
+    let join = |gid: u64, nodes: &[u64]| {
+        AdminRequest::Join(Join { groups: vec![NewGroup { gid, nodes: nodes.to_vec() }] })
+    };
+    let leave = |gids: &[u64]| AdminRequest::Leave(Leave { gids: gids.to_vec() });
+    let twice = AdminRequest::Join(Join { groups: new_groups(&[(8, &[1]), (8, &[2])]) });
+    let partly_valid = AdminRequest::Join(Join { groups: new_groups(&[(8, &[1]), (9, &[77])]) });
     vec![
         ("join of an existing gid", join(1, &[1, 2, 3]), Code::AlreadyExists, &["group 1", "gid"]),
         ("join of gid 0", join(0, &[1]), Code::Invalid, &["gid", "0"]),
-        ("join without groups", Wish::Join(Join::default()), Code::Invalid, &["groups"]),
+        ("join without groups", AdminRequest::Join(Join::default()), Code::Invalid, &["groups"]),
         ("join without members", join(8, &[]), Code::Invalid, &["nodes", "group 8"]),
         ("join with a member twice", join(8, &[1, 2, 1]), Code::Invalid, &["nodes", "twice"]),
         ("join with an unknown node", join(8, &[1, 2, 99]), Code::NotFound, &["node 99"]),
         ("join with too many members", join(8, &[1; 10]), Code::TooMany, &["10", "9"]),
         ("join of a gid twice", twice, Code::Invalid, &["group 8", "twice"]),
-        ("join of which half is good", half, Code::NotFound, &["node 77"]),
+        ("join of which half is good", partly_valid, Code::NotFound, &["node 77"]),
         ("leave of what is not there", leave(&[42]), Code::NotFound, &["group 42"]),
         ("leave of gid 0", leave(&[0]), Code::Invalid, &["group 0"]),
         ("leave of nothing", leave(&[]), Code::Invalid, &["gids"]),
@@ -305,23 +316,28 @@ fn bad_wishes() -> Vec<(&'static str, Wish, Code, &'static [&'static str])> {
         ("leave of one twice", leave(&[1, 1]), Code::Invalid, &["twice"]),
         (
             "move of a shard out of range",
-            Wish::Move(Move { shard: 10, gid: 1 }),
+            AdminRequest::Move(Move { shard: 10, gid: 1 }),
             Code::NotFound,
             &["shard", "0 to 9"],
         ),
-        ("move to an unknown gid", Wish::Move(Move { shard: 0, gid: 42 }), Code::NotFound, &["group 42"]),
-        ("move to nobody", Wish::Move(Move { shard: 0, gid: 0 }), Code::Invalid, &["group 0"]),
+        (
+            "move to an unknown gid",
+            AdminRequest::Move(Move { shard: 0, gid: 42 }),
+            Code::NotFound,
+            &["group 42"],
+        ),
+        ("move to nobody", AdminRequest::Move(Move { shard: 0, gid: 0 }), Code::Invalid, &["group 0"]),
     ]
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_an_idle_controller_writes_nothing() {
+async fn queries_and_idle_time_append_no_log_entries() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;
     let leader = cluster.wait_leader(0).await;
     // What the groups still report after settling has been reported.
-    let before = quiet_log(&cluster, leader).await;
+    let before = wait_log_stable(&cluster, leader).await;
 
     let config = cluster.config(&client).await;
     for num in (0..=config.num).cycle().take(500) {
@@ -335,35 +351,35 @@ async fn a7_an_idle_controller_writes_nothing() {
 }
 
 /// Last log index and term of the controller, once they have been the same for a second.
-async fn quiet_log(cluster: &Cluster, leader: u64) -> (u64, u64) {
-    let mut seen = (0, 0);
+async fn wait_log_stable(cluster: &Cluster, leader: u64) -> (u64, u64) {
+    let mut previous = (0, 0);
     for _ in 0..20 {
         let status = cluster.ctrl_status(leader).await.expect("the leader answers");
         let now = (status.last_log, status.term);
-        if now == seen && now.0 > 0 {
+        if now == previous && now.0 > 0 {
             return now;
         }
-        seen = now;
+        previous = now;
         sleep(Duration::from_secs(1)).await;
     }
-    panic!("the controller's log grew for 20 s, to {seen:?}");
+    panic!("the controller's log grew for 20 s, to {previous:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_and_reflection_answer_standard_tools() {
+async fn node_serves_grpc_health_and_reflection() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, ALL)]).await;
+    cluster.join(&client, &[(1, ALL_NODES)]).await;
     let service = || {
         let address = &cluster.endpoints()[0];
         cluster.env().network.connect(address, ConnectionClass::Client).expect("an address")
     };
     let health = || async {
         let request = HealthCheckRequest { service: "flotilla.kv.v1.ShardKvService".to_owned() };
-        let answer =
+        let response =
             HealthClient::new(service()).check(request).await.map_err(|status| status.to_string())?;
-        let serving = answer.get_ref().status == i32::from(ServingStatus::Serving);
-        if serving { Ok(()) } else { Err(format!("{answer:?}")) }
+        let serving = response.get_ref().status == i32::from(ServingStatus::Serving);
+        if serving { Ok(()) } else { Err(format!("{response:?}")) }
     };
     eventually("the node says that it serves", Duration::from_secs(10), health).await;
 
@@ -371,7 +387,7 @@ async fn health_and_reflection_answer_standard_tools() {
         host: String::new(),
         message_request: Some(MessageRequest::ListServices(String::new())),
     };
-    let answer = ServerReflectionClient::new(service())
+    let response = ServerReflectionClient::new(service())
         .server_reflection_info(futures::stream::iter([request]))
         .await
         .expect("reflection answers")
@@ -379,17 +395,18 @@ async fn health_and_reflection_answer_standard_tools() {
         .message()
         .await
         .expect("a message");
-    let answer = format!("{answer:?}");
+    let response = format!("{response:?}");
     for name in
         ["flotilla.kv.v1.ShardKvService", "flotilla.ctrl.v1.ShardCtrlerService", "grpc.health.v1.Health"]
     {
-        assert!(answer.contains(name), "{name} is not among {answer}");
+        assert!(response.contains(name), "{name} is not among {response}");
     }
 
     // With two of three nodes gone nobody leads, and the node must not call itself fit.
     cluster.kill9(&[2, 3]);
-    let unfit = || async { if health().await.is_err() { Ok(()) } else { Err("still serving".to_owned()) } };
-    eventually("the lonely node says that it does not serve", Duration::from_secs(20), unfit).await;
+    let check_unhealthy =
+        || async { if health().await.is_err() { Ok(()) } else { Err("still serving".to_owned()) } };
+    eventually("the lonely node says that it does not serve", Duration::from_secs(20), check_unhealthy).await;
     cluster.restart(&[2, 3]);
     eventually("it serves again", Duration::from_secs(20), health).await;
     cluster.finish().await;

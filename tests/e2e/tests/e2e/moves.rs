@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use flotilla_client::Client;
 use flotilla_e2e::cluster::limiter::{self, Weight};
-use flotilla_e2e::cluster::{Builder, Cluster, View, shards_of};
+use flotilla_e2e::cluster::{Cluster, ClusterBuilder, ClusterView, shards_of};
+use flotilla_e2e::datasets::Rows;
 use flotilla_e2e::load::Appenders;
-use flotilla_e2e::move_fixture::tag_of;
-use flotilla_e2e::rows::{assert_scan, get_all, put_all, rows};
-use flotilla_e2e::words::Rows;
+use flotilla_e2e::move_fixture::hashtag_for_shard;
+use flotilla_e2e::rows::{assert_get_all, assert_scan, make_rows, put_all};
 use flotilla_proto::kv_v1::{MoveProgress, ShardPhase};
 use tokio::task::JoinSet;
 
-const NEAR: &[u64] = &[1, 2, 3];
-const FAR: &[u64] = &[4, 5, 6];
+const CONTROLLER_NODES: &[u64] = &[1, 2, 3];
+const OTHER_NODES: &[u64] = &[4, 5, 6];
 const SHARDS: u32 = 4;
 
 /// Two groups apart from each other, and a shard of the first with these many rows of a kilobyte.
-struct Scene {
+struct TwoGroupFixture {
     cluster: Cluster,
     client: Client,
     shard: u32,
@@ -29,21 +29,21 @@ struct Scene {
     rows: Rows,
 }
 
-impl Scene {
-    async fn set(builder: Builder, count: usize) -> Self {
+impl TwoGroupFixture {
+    async fn start(builder: ClusterBuilder, count: usize) -> Self {
         let cluster = builder.nodes(6).shards(SHARDS).start().await;
         let client = cluster.client().await;
-        cluster.join(&client, &[(1, NEAR), (2, FAR)]).await;
+        cluster.join(&client, &[(1, CONTROLLER_NODES), (2, OTHER_NODES)]).await;
         let shard = shards_of(&cluster.config(&client).await, 1)[0];
-        let tag = tag_of(shard, SHARDS);
-        let rows = rows(&format!("{tag}row-"), count, 1000);
+        let tag = hashtag_for_shard(shard, SHARDS);
+        let rows = make_rows(&format!("{tag}row-"), count, 1000);
         put_all(&client, &rows).await;
         Self { cluster, client, shard, tag, rows }
     }
 
     /// Orders the move to group 2 and waits until a part of it has arrived.
-    async fn to_mid_copy(&self) -> u64 {
-        let config = self.cluster.move_only(&self.client, self.shard, 2).await;
+    async fn move_to_mid_copy(&self) -> u64 {
+        let config = self.cluster.move_no_wait(&self.client, self.shard, 2).await;
         let shard = self.shard;
         self.cluster
             .wait_view("the copy is under way", |view| {
@@ -55,18 +55,18 @@ impl Scene {
         config
     }
 
-    async fn cancel(&self, code: i32, words: &[&str]) {
+    async fn cancel(&self, code: i32, expected_text: &[&str]) {
         let shard = self.shard.to_string();
-        self.cluster.flotilla(&["ctl", "cancel-move", &shard]).await.expect(code, words);
+        self.cluster.flotilla(&["ctl", "cancel-move", &shard]).await.expect(code, expected_text);
     }
 
     /// An empty shard goes the other way and arrives, while the first one is still leaving the group that gets it.
-    async fn refuses_what_has_arrived(&self) {
-        let slowly = self.cluster.flotilla(&["ctl", "settings", "move-bytes-per-second=100"]).await;
-        slowly.expect(0, &["move-bytes"]);
+    async fn assert_cancel_refused_after_arrival(&self) {
+        let throttle_output = self.cluster.flotilla(&["ctl", "settings", "move-bytes-per-second=100"]).await;
+        throttle_output.expect(0, &["move-bytes"]);
         let owned = shards_of(&self.cluster.config(&self.client).await, 2);
         let other = owned.into_iter().find(|shard| *shard != self.shard).expect("its own");
-        self.cluster.move_only(&self.client, other, 1).await;
+        self.cluster.move_no_wait(&self.client, other, 1).await;
         self.cluster
             .wait_view("the empty shard has arrived", |view| match view.phase(1, other) {
                 ShardPhase::Serving | ShardPhase::Gcing => Ok(()),
@@ -88,78 +88,87 @@ impl Scene {
 }
 
 /// What the leader of a group says of moves of a shard into it.
-fn progress(view: &View, gid: u64, shard: u32) -> Vec<MoveProgress> {
-    let leader = view.leader(gid).map(|seen| seen.replica.moves.clone()).unwrap_or_default();
-    leader.into_iter().filter(|one| one.shard == shard).collect()
+fn move_progress(view: &ClusterView, gid: u64, shard: u32) -> Vec<MoveProgress> {
+    let leader = view.leader(gid).map(|entry| entry.replica.moves.clone()).unwrap_or_default();
+    leader.into_iter().filter(|progress| progress.shard == shard).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b27_a_cancelled_move_stops_at_once_and_can_be_ordered_again() {
-    let scene = Scene::set(Cluster::builder().slow_moves(20_000), 60).await;
-    let tag = scene.tag.clone();
+async fn cancelled_move_stops_immediately_and_can_be_retried() {
+    let fixture = TwoGroupFixture::start(Cluster::builder().slow_moves(20_000), 60).await;
+    let tag = fixture.tag.clone();
     let appenders =
-        Appenders::start_on(&scene.cluster, [format!("{tag}appended")], Duration::from_millis(20)).await;
-    scene.cancel(1, &["not moving"]).await;
-    scene.to_mid_copy().await;
-    scene.refuses_what_has_arrived().await;
+        Appenders::start_on_keys(&fixture.cluster, [format!("{tag}appended")], Duration::from_millis(20))
+            .await;
+    fixture.cancel(1, &["not moving"]).await;
+    fixture.move_to_mid_copy().await;
+    fixture.assert_cancel_refused_after_arrival().await;
     // At this speed the next piece takes a quarter of an hour: nobody waits for it.
-    scene.cluster.flotilla(&["ctl", "settings", "move-bytes-per-second=1"]).await.expect(0, &["move-bytes"]);
-    scene.cancel(0, &["committed"]).await;
-    scene.cluster.wait_settled(&scene.client).await;
+    fixture
+        .cluster
+        .flotilla(&["ctl", "settings", "move-bytes-per-second=1"])
+        .await
+        .expect(0, &["move-bytes"]);
+    fixture.cancel(0, &["committed"]).await;
+    fixture.cluster.wait_settled(&fixture.client).await;
     // Had it gone there and back, all of it would have been copied.
-    let view = scene.cluster.view().await;
-    let ended = progress(&view, 2, scene.shard).pop().expect("the move is remembered");
-    assert!(ended.ended && ended.step == "taken back" && ended.bytes < 50_000, "{ended:?}");
-    assert_eq!(view.phase(2, scene.shard), ShardPhase::Absent, "{}", view.words());
-    scene.cancel(1, &["not moving"]).await;
+    let view = fixture.cluster.view().await;
+    let finished = move_progress(&view, 2, fixture.shard).pop().expect("the move is remembered");
+    assert!(finished.finished && finished.step == "taken back" && finished.bytes < 50_000, "{finished:?}");
+    assert_eq!(view.phase(2, fixture.shard), ShardPhase::Absent, "{}", view.describe());
+    fixture.cancel(1, &["not moving"]).await;
     // The way is free: ordered again, it arrives, with what was written meanwhile.
-    scene.cluster.flotilla(&["ctl", "settings", "move-bytes-per-second=0"]).await.expect(0, &["move-bytes"]);
-    scene.cluster.move_only(&scene.client, scene.shard, 2).await;
-    scene.cluster.wait_settled(&scene.client).await;
-    appenders.more(10).await;
-    appenders.stop_and_judge(&scene.client).await;
-    scene.finish(2).await;
+    fixture
+        .cluster
+        .flotilla(&["ctl", "settings", "move-bytes-per-second=0"])
+        .await
+        .expect(0, &["move-bytes"]);
+    fixture.cluster.move_no_wait(&fixture.client, fixture.shard, 2).await;
+    fixture.cluster.wait_settled(&fixture.client).await;
+    appenders.wait_for_acks(10).await;
+    appenders.stop_and_verify(&fixture.client).await;
+    fixture.finish(2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b27_a_move_to_a_dead_group_is_cancelled() {
-    let scene = Scene::set(Cluster::builder().slow_moves(20_000), 60).await;
-    scene.to_mid_copy().await;
-    scene.cluster.kill9(FAR);
-    scene.cancel(0, &["committed"]).await;
-    let shard = scene.shard;
-    scene
+async fn move_to_a_dead_group_can_be_cancelled() {
+    let fixture = TwoGroupFixture::start(Cluster::builder().slow_moves(20_000), 60).await;
+    fixture.move_to_mid_copy().await;
+    fixture.cluster.kill9(OTHER_NODES);
+    fixture.cancel(0, &["committed"]).await;
+    let shard = fixture.shard;
+    fixture
         .cluster
         .wait_view("the old owner serves on", |view| match view.phase(1, shard) {
             ShardPhase::Serving => Ok(()),
             phase => Err(format!("it is {phase:?}")),
         })
         .await;
-    let key = format!("{}after", scene.tag);
-    scene.client.put(key, "x").await.expect("it is served while the other group is dead");
-    scene.cancel(1, &["not moving"]).await;
-    scene.cluster.restart(FAR);
-    scene.finish(1).await;
+    let key = format!("{}after", fixture.tag);
+    fixture.client.put(key, "x").await.expect("it is served while the other group is dead");
+    fixture.cancel(1, &["not moving"]).await;
+    fixture.cluster.restart(OTHER_NODES);
+    fixture.finish(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_is_visible_while_it_goes_and_afterwards_and_its_speed_is_a_live_setting() {
+async fn move_reports_progress_and_applies_rate_limit_changes() {
     let builder = Cluster::builder().setting("chunk_bytes", 8_000).setting("move_bytes_per_second", 8_000);
-    let scene = Scene::set(builder.http(), 120).await;
-    scene.to_mid_copy().await;
-    let shard = scene.shard;
-    let going = scene
+    let fixture = TwoGroupFixture::start(builder.http(), 120).await;
+    fixture.move_to_mid_copy().await;
+    let shard = fixture.shard;
+    let running = fixture
         .cluster
         .wait_view("its speed is known", |view| {
-            let going = progress(view, 2, shard).pop().ok_or("nothing is said of it")?;
-            if going.eta_ms > 0 { Ok(going) } else { Err(format!("{going:?}")) }
+            let running = move_progress(view, 2, shard).pop().ok_or("nothing is said of it")?;
+            if running.eta_ms > 0 { Ok(running) } else { Err(format!("{running:?}")) }
         })
         .await;
-    assert!(!going.ended && going.from == 1 && going.step == "rows", "{going:?}");
-    assert!(going.bytes_remaining > 10_000 && going.bytes_per_second < 100_000, "{going:?}");
-    scene.cluster.flotilla(&["status"]).await.expect(0, &["copying rows"]);
-    let leader = scene.cluster.wait_leader(2).await;
-    let (_, metrics) = scene.cluster.http(leader, "GET /metrics", "").await;
+    assert!(!running.finished && running.from == 1 && running.step == "rows", "{running:?}");
+    assert!(running.bytes_remaining > 10_000 && running.bytes_per_second < 100_000, "{running:?}");
+    fixture.cluster.flotilla(&["status"]).await.expect(0, &["copying rows"]);
+    let leader = fixture.cluster.wait_leader(2).await;
+    let (_, metrics) = fixture.cluster.http(leader, "GET /metrics", "").await;
     let sample = |name: &str| format!("flotilla_move_{name}{{gid=\"2\",shard=\"{shard}\"}} ");
     for name in ["received_bytes", "remaining_bytes", "bytes_per_second", "eta_milliseconds", "retries"] {
         assert!(metrics.contains(&sample(name)), "no {name} in {metrics}");
@@ -169,25 +178,28 @@ async fn a_move_is_visible_while_it_goes_and_afterwards_and_its_speed_is_a_live_
     }
     // At its old speed it would take ten seconds and more.
     let started = std::time::Instant::now();
-    scene.cluster.flotilla(&["ctl", "settings", "move-bytes-per-second=0"]).await.expect(0, &[]);
-    scene.cluster.wait_settled(&scene.client).await;
+    fixture.cluster.flotilla(&["ctl", "settings", "move-bytes-per-second=0"]).await.expect(0, &[]);
+    fixture.cluster.wait_settled(&fixture.client).await;
     assert!(
         started.elapsed() < Duration::from_secs(6),
         "the setting takes effect at once: {:?}",
         started.elapsed()
     );
-    let ended = progress(&scene.cluster.view().await, 2, shard).pop().expect("it is remembered");
-    assert!(ended.ended && ended.step == "arrived" && ended.pause_ms > 0 && ended.took_ms > 0, "{ended:?}");
-    let pause = format!("{}{}\n", sample("pause_milliseconds"), ended.pause_ms);
-    let (_, metrics) = scene.cluster.http(leader, "GET /metrics", "").await;
+    let finished = move_progress(&fixture.cluster.view().await, 2, shard).pop().expect("it is remembered");
+    assert!(
+        finished.finished && finished.step == "arrived" && finished.pause_ms > 0 && finished.elapsed_ms > 0,
+        "{finished:?}"
+    );
+    let pause = format!("{}{}\n", sample("pause_milliseconds"), finished.pause_ms);
+    let (_, metrics) = fixture.cluster.http(leader, "GET /metrics", "").await;
     assert!(metrics.contains(&pause) && !metrics.contains(&sample("step")), "{pause} in {metrics}");
-    scene.cluster.flotilla(&["status"]).await.expect(0, &["last moves", "arrived"]);
-    scene.cluster.flotilla(&["ctl", "settings", "moves-max=0"]).await.expect(2, &["from 1 to 1024"]);
-    scene.finish(2).await;
+    fixture.cluster.flotilla(&["status"]).await.expect(0, &["last moves", "arrived"]);
+    fixture.cluster.flotilla(&["ctl", "settings", "moves-max=0"]).await.expect(2, &["from 1 to 1024"]);
+    fixture.finish(2).await;
 }
 
 /// Writers that never rest, on many keys of the shard; each knows what it wrote last.
-async fn hammer(client: Client, tag: String, id: usize, stop: Arc<AtomicU64>) -> Rows {
+async fn write_continuously(client: Client, tag: String, id: usize, stop: Arc<AtomicU64>) -> Rows {
     let mut written = Rows::new();
     for number in 0.. {
         if stop.load(Ordering::Relaxed) > 0 {
@@ -203,49 +215,50 @@ async fn hammer(client: Client, tag: String, id: usize, stop: Arc<AtomicU64>) ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b16_a_move_catches_up_with_writers_that_are_faster() {
+async fn move_converges_by_throttling_faster_writers() {
     // A tenth of what the writers do: without slowing them each round of changes is larger than the one before.
     let _permit = limiter::acquire(Weight::Heavy).await;
     let builder = Cluster::builder().setting("chunk_bytes", 8_000).setting("move_bytes_per_second", 150_000);
-    let scene = Scene::set(builder, 20).await;
+    let fixture = TwoGroupFixture::start(builder, 20).await;
     let (stop, mut writers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
     for id in 0..24 {
-        writers.spawn(hammer(scene.client.clone(), scene.tag.clone(), id, stop.clone()));
+        writers.spawn(write_continuously(fixture.client.clone(), fixture.tag.clone(), id, stop.clone()));
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    scene.cluster.move_only(&scene.client, scene.shard, 2).await;
-    let shard = scene.shard;
-    let slowed = scene
+    fixture.cluster.move_no_wait(&fixture.client, fixture.shard, 2).await;
+    let shard = fixture.shard;
+    let slowed = fixture
         .cluster
         .wait_view("writers are slowed, and it shows", |view| {
-            let said = progress(view, 1, shard).iter().map(|one| one.slowed_ms).max().unwrap_or(0);
-            if said > 0 { Ok(said) } else { Err(format!("{:?}", progress(view, 1, shard))) }
+            let slowed_ms =
+                move_progress(view, 1, shard).iter().map(|progress| progress.throttled_ms).max().unwrap_or(0);
+            if slowed_ms > 0 { Ok(slowed_ms) } else { Err(format!("{:?}", move_progress(view, 1, shard))) }
         })
         .await;
     println!("writers were slowed by {slowed} ms, added up, when that was first seen");
-    scene.cluster.wait_settled(&scene.client).await;
+    fixture.cluster.wait_settled(&fixture.client).await;
     stop.store(1, Ordering::Relaxed);
     while let Some(written) = writers.join_next().await {
-        get_all(&scene.client, &written.expect("writers do not panic")).await;
+        assert_get_all(&fixture.client, &written.expect("writers do not panic")).await;
     }
-    scene.finish(2).await;
+    fixture.finish(2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn groups_are_made_equal_by_weight_when_asked_and_by_themselves() {
+async fn manual_and_auto_rebalance_equalize_group_sizes() {
     let cluster = Cluster::builder().shards(8).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, NEAR), (2, NEAR)]).await;
+    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
     let mut data = Rows::new();
     // Group 1 has everything.
     for shard in shards_of(&cluster.config(&client).await, 1) {
-        data.extend(rows(&format!("{}row-", tag_of(shard, 8)), 100, 1000));
+        data.extend(make_rows(&format!("{}row-", hashtag_for_shard(shard, 8)), 100, 1000));
     }
     put_all(&client, &data).await;
-    let weigh = async || {
+    let dry_run_rebalance = async || {
         flotilla_e2e::cluster::eventually("every group has reported", Duration::from_secs(30), async || {
             let run = cluster.flotilla(&["--json", "ctl", "rebalance", "--dry-run"]).await;
-            let plan = if run.code == 0 { Ok(run.json()) } else { Err(run.err.clone()) };
+            let plan = if run.exit_code == 0 { Ok(run.json()) } else { Err(run.stderr.clone()) };
             plan.and_then(|plan| {
                 let bytes: u64 =
                     plan["groups"].as_array().into_iter().flatten().filter_map(|g| g["bytes"].as_u64()).sum();
@@ -254,20 +267,23 @@ async fn groups_are_made_equal_by_weight_when_asked_and_by_themselves() {
         })
         .await
     };
-    let plan = weigh().await;
+    let plan = dry_run_rebalance().await;
     assert_eq!(plan["moved"], 0, "{plan}");
     assert!(
         plan["before"]["heaviest"].as_f64() > Some(1.3) && plan["after"]["heaviest"].as_f64() < Some(1.2),
         "{plan}"
     );
     let before = cluster.config(&client).await;
-    let asked = cluster.flotilla(&["ctl", "rebalance"]).await.expect(0, &["shards moved"]);
+    let output = cluster.flotilla(&["ctl", "rebalance"]).await.expect(0, &["shards moved"]);
     let balanced = cluster.wait_settled(&client).await;
-    assert!(balanced.num > before.num, "{}", asked.out);
-    assert!(weigh().await["moves"].as_array().is_some_and(Vec::is_empty), "nothing is left to move");
+    assert!(balanced.num > before.num, "{}", output.stdout);
+    assert!(
+        dry_run_rebalance().await["moves"].as_array().is_some_and(Vec::is_empty),
+        "nothing is left to move"
+    );
     // By themselves: everything is put on one group, and comes back.
     for shard in shards_of(&balanced, 2) {
-        cluster.move_only(&client, shard, 1).await;
+        cluster.move_no_wait(&client, shard, 1).await;
     }
     cluster.wait_settled(&client).await;
     cluster
@@ -284,30 +300,30 @@ async fn groups_are_made_equal_by_weight_when_asked_and_by_themselves() {
     )
     .await;
     cluster.wait_settled(&client).await;
-    get_all(&client, &data).await;
+    assert_get_all(&client, &data).await;
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_that_holds_no_more_but_is_asked_more_is_to_give_shards_away() {
+async fn rebalance_plan_moves_shards_off_a_hot_group() {
     let cluster = Cluster::builder().shards(8).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, NEAR), (2, NEAR)]).await;
+    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
     let config = cluster.config(&client).await;
-    let of = |gid| -> Rows {
-        let each = |shard| rows(&format!("{}row-", tag_of(shard, 8)), 10, 1000);
-        shards_of(&config, gid).into_iter().flat_map(each).collect()
+    let group_rows = |gid| -> Rows {
+        let shard_rows = |shard| make_rows(&format!("{}row-", hashtag_for_shard(shard, 8)), 10, 1000);
+        shards_of(&config, gid).into_iter().flat_map(shard_rows).collect()
     };
-    let (hot, cold) = (of(1), of(2));
+    let (hot, cold) = (group_rows(1), group_rows(2));
     put_all(&client, &hot).await;
     put_all(&client, &cold).await;
     flotilla_e2e::cluster::eventually("reads weigh", Duration::from_secs(60), async || {
-        get_all(&client, &hot).await;
+        assert_get_all(&client, &hot).await;
         let run = cluster.flotilla(&["--json", "ctl", "rebalance", "--dry-run"]).await;
-        let plan = if run.code == 0 { run.json() } else { return Err(run.err) };
-        let ops = |at: usize| plan["groups"][at]["ops_per_s"].as_f64().unwrap_or(0.0);
-        let is_seen = ops(0) > 4.0 * ops(1) && plan["moves"][0]["from"] == 1;
-        if is_seen { Ok(()) } else { Err(plan.to_string()) }
+        let plan = if run.exit_code == 0 { run.json() } else { return Err(run.stderr) };
+        let ops = |index: usize| plan["groups"][index]["ops_per_s"].as_f64().unwrap_or(0.0);
+        let is_planned = ops(0) > 4.0 * ops(1) && plan["moves"][0]["from"] == 1;
+        if is_planned { Ok(()) } else { Err(plan.to_string()) }
     })
     .await;
     cluster.finish().await;

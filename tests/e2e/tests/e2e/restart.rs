@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use flotilla_client::Client;
 use flotilla_e2e::cluster::limiter::{self, Weight};
-use flotilla_e2e::cluster::{Cluster, eventually, key_of, shards_of};
+use flotilla_e2e::cluster::{Cluster, eventually, key_in_shard, shards_of};
 use flotilla_e2e::load::Appenders;
 use flotilla_e2e::raw;
 use flotilla_proto::kv_v1::{Code, CommandRequest};
 use tokio::task::JoinSet;
 
-const ALL: &[u64] = &[1, 2, 3];
+const ALL_NODES: &[u64] = &[1, 2, 3];
 /// Writes one key in a loop; gives the longest time between two acknowledgements, and what failed.
-async fn write(client: Client, key: String, stop: Arc<AtomicBool>) -> (Duration, Vec<String>) {
+async fn write_loop(client: Client, key: String, stop: Arc<AtomicBool>) -> (Duration, Vec<String>) {
     let (mut longest, mut failed, mut last) = (Duration::ZERO, Vec::new(), Instant::now());
     while !stop.load(Ordering::Relaxed) {
         match client.put(key.clone(), "value").await {
@@ -30,94 +30,98 @@ async fn write(client: Client, key: String, stop: Arc<AtomicBool>) -> (Duration,
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f20_a_rolling_restart_loses_nothing_and_hands_over() {
+async fn rolling_restart_transfers_leaders_and_loses_no_writes() {
     let _permit = limiter::acquire(Weight::Medium).await;
     let cluster = Cluster::builder().shards(6).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, ALL), (2, ALL), (3, ALL)]).await;
+    cluster.join(&client, &[(1, ALL_NODES), (2, ALL_NODES), (3, ALL_NODES)]).await;
     let config = cluster.config(&client).await;
     let appenders = Appenders::start(&cluster, 3).await;
     let (stop, mut writers) = (Arc::<AtomicBool>::default(), JoinSet::new());
     for gid in [1, 2, 3] {
-        let key = key_of(shards_of(&config, gid)[0], 6, 0);
-        writers.spawn(write(cluster.client().await, key, stop.clone()));
+        let key = key_in_shard(shards_of(&config, gid)[0], 6, 0);
+        writers.spawn(write_loop(cluster.client().await, key, stop.clone()));
     }
-    appenders.more(30).await;
-    let mut handed_over = 0;
-    for node in ALL {
-        let led = led_by(&cluster, *node).await;
-        handed_over += led;
+    appenders.wait_for_acks(30).await;
+    let mut total_transfers = 0;
+    for node in ALL_NODES {
+        let led = count_led_groups(&cluster, *node).await;
+        total_transfers += led;
         let before = Instant::now();
         cluster.stop(&[*node]).await;
         println!("node {node} led {led}, stopped within {:?}", before.elapsed());
-        let said = cluster.node(*node).log_text().matches("leadership handed over").count();
-        assert_eq!(said, led, "node {node} led {led} groups, and handed over {said}");
-        appenders.more(10).await;
+        let logged_transfers = cluster.node(*node).log_text().matches("leadership handed over").count();
+        assert_eq!(logged_transfers, led, "node {node} led {led} groups, and handed over {logged_transfers}");
+        appenders.wait_for_acks(10).await;
         cluster.restart(&[*node]);
         cluster
             .wait_view("every replica follows a leader", |view| {
-                let well = |gid: u64| view.replicas(gid).filter(|seen| seen.replica.leader_node != 0).count();
-                let counts = [0, 1, 2, 3].map(well);
+                let followers =
+                    |gid: u64| view.replicas(gid).filter(|entry| entry.replica.leader_node != 0).count();
+                let counts = [0, 1, 2, 3].map(followers);
                 if counts == [3; 4] { Ok(()) } else { Err(format!("{counts:?}")) }
             })
             .await;
-        appenders.more(10).await;
+        appenders.wait_for_acks(10).await;
     }
-    assert!(handed_over > 0, "no node led anything: this proves nothing");
+    assert!(total_transfers > 0, "no node led anything: this proves nothing");
     stop.store(true, Ordering::Relaxed);
     while let Some(writer) = writers.join_next().await {
         let (longest, failed) = writer.expect("a writer does not panic");
         println!("longest gap {longest:?}");
         assert!(failed.is_empty(), "{failed:?}");
     }
-    appenders.stop_and_judge(&client).await;
+    appenders.stop_and_verify(&client).await;
     cluster.wait_settled(&client).await;
     cluster.finish().await;
 }
 
 /// Callers without the library's retries: no write takes effect whose call was merely cut off.
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_in_flight_are_answered_before_a_node_stops() {
+async fn graceful_shutdown_completes_in_flight_calls() {
     const CALLERS: u64 = 32;
     let _permit = limiter::acquire(Weight::Medium).await;
     let cluster = Cluster::builder().shards(4).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, ALL)]).await;
+    cluster.join(&client, &[(1, ALL_NODES)]).await;
     let leader = cluster.wait_leader(1).await;
-    let placed = cluster.flotilla(&["ctl", "transfer-leader", "1", &leader.to_string()]).await;
-    placed.expect(0, &[]);
-    let (all, mut callers) = (Arc::<AtomicU64>::default(), JoinSet::new());
+    let transfer = cluster.flotilla(&["ctl", "transfer-leader", "1", &leader.to_string()]).await;
+    transfer.expect(0, &[]);
+    let (total_acked, mut callers) = (Arc::<AtomicU64>::default(), JoinSet::new());
     for caller in 1..=CALLERS {
-        let (mut kv, all, key) = (cluster.kv(leader), all.clone(), format!("caller-{caller}"));
+        let (mut kv, total_acked, key) =
+            (cluster.kv_client(leader), total_acked.clone(), format!("caller-{caller}"));
         callers.spawn(async move {
-            let (mut done, mut is_unknown) = (0, false);
+            let (mut acked, mut is_unknown) = (0, false);
             loop {
-                let append = raw::append(raw::write_id(caller, done + 1), &key, "x");
-                let Ok(answer) = kv.command(CommandRequest { gid: 1, ..append }).await else {
-                    return (key, done, is_unknown);
+                let append = raw::append(raw::write_id(caller, acked + 1), &key, "x");
+                let Ok(response) = kv.command(CommandRequest { gid: 1, ..append }).await else {
+                    return (key, acked, is_unknown);
                 };
-                match answer.into_inner().reply.expect("a reply").code() {
+                match response.into_inner().reply.expect("a reply").code() {
                     Code::Ok => {
-                        (done, is_unknown) = (done + 1, false);
-                        all.fetch_add(1, Ordering::Relaxed);
+                        (acked, is_unknown) = (acked + 1, false);
+                        total_acked.fetch_add(1, Ordering::Relaxed);
                     }
                     code => is_unknown |= code == Code::Timeout,
                 }
             }
         });
     }
-    eventually("the callers write", Duration::from_secs(30), async || match all.load(Ordering::Relaxed) {
-        done if done < 20 * CALLERS => Err(format!("{done} writes")),
-        _ => Ok(()),
+    eventually("the callers write", Duration::from_secs(30), async || {
+        match total_acked.load(Ordering::Relaxed) {
+            acked if acked < 20 * CALLERS => Err(format!("{acked} writes")),
+            _ => Ok(()),
+        }
     })
     .await;
     cluster.stop(&[leader]).await;
-    for (key, done, is_unknown) in callers.join_all().await {
+    for (key, acked, is_unknown) in callers.join_all().await {
         let stored =
             client.get(key.clone()).await.expect("a read").map_or(0, |found| found.value.len() as u64);
         assert!(
-            stored == done || is_unknown && stored == done + 1,
-            "{key}: {stored} stored, {done} answered"
+            stored == acked || is_unknown && stored == acked + 1,
+            "{key}: {stored} stored, {acked} answered"
         );
     }
     cluster.restart(&[leader]);
@@ -128,13 +132,13 @@ async fn calls_in_flight_are_answered_before_a_node_stops() {
 /// The connections of a killed process end with it: the others need not wait until its lease is over, and then until one of them loses
 /// its patience. That would take seven seconds here.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_leader_is_replaced_at_once() {
-    let patient = Cluster::builder().shards(4).setting("election_min_ms", 3000);
-    let cluster = patient.setting("election_max_ms", 4000).start().await;
+async fn killed_leader_is_replaced_before_election_timeout() {
+    let builder = Cluster::builder().shards(4).setting("election_min_ms", 3000);
+    let cluster = builder.setting("election_max_ms", 4000).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, ALL)]).await;
+    cluster.join(&client, &[(1, ALL_NODES)]).await;
     client.put("key", "before").await.expect("a write");
-    let leader = cluster.view().await.leader(1).map(|seen| seen.node).expect("somebody leads");
+    let leader = cluster.view().await.leader(1).map(|entry| entry.node).expect("somebody leads");
     let killed = Instant::now();
     cluster.kill9(&[leader]);
     client.put("key", "after").await.expect("a write at the next leader");
@@ -147,7 +151,7 @@ async fn a_killed_leader_is_replaced_at_once() {
 }
 
 /// How many groups a node leads.
-async fn led_by(cluster: &Cluster, node: u64) -> usize {
+async fn count_led_groups(cluster: &Cluster, node: u64) -> usize {
     let view = cluster.view().await;
-    [0, 1, 2, 3].iter().filter(|gid| view.leader(**gid).is_some_and(|seen| seen.node == node)).count()
+    [0, 1, 2, 3].iter().filter(|gid| view.leader(**gid).is_some_and(|entry| entry.node == node)).count()
 }

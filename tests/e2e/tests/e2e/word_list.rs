@@ -7,13 +7,13 @@ use std::time::Instant;
 
 use flotilla_e2e::cluster::Cluster;
 use flotilla_e2e::cluster::limiter::{self, Weight};
-use flotilla_e2e::load::{Appenders, judge};
-use flotilla_e2e::words::{Rows, awkward, lines, parse, words};
+use flotilla_e2e::datasets::{Rows, edge_case_rows, parse_tsv, to_tsv, word_rows};
+use flotilla_e2e::load::{Appenders, verify_appends};
 
 const NODES: &[u64] = &[1, 2, 3];
 const SHARDS: u32 = 16;
 /// What the appenders' keys begin with; no word does.
-const APPENDERS: &[u8] = b"appender-";
+const APPENDER_KEY_PREFIX: &[u8] = b"appender-";
 
 /// Kills the leader of a group, waits for another, starts the dead one again.
 async fn kill_leader(cluster: &Cluster, gid: u64) {
@@ -24,9 +24,9 @@ async fn kill_leader(cluster: &Cluster, gid: u64) {
 }
 
 /// Writes rows as a file for `import`; gives its path.
-fn file(cluster: &Cluster, name: &str, rows: &Rows) -> String {
+fn write_import_file(cluster: &Cluster, name: &str, rows: &Rows) -> String {
     let path = cluster.dir().join(name);
-    std::fs::write(&path, lines(rows)).expect("a temporary directory takes a file");
+    std::fs::write(&path, to_tsv(rows)).expect("a temporary directory takes a file");
     path.display().to_string()
 }
 
@@ -34,46 +34,48 @@ fn file(cluster: &Cluster, name: &str, rows: &Rows) -> String {
 async fn export(cluster: &Cluster) -> Rows {
     let path = cluster.dir().join("export.tsv");
     cluster.flotilla(&["export", &path.display().to_string()]).await.expect(0, &[]);
-    let rows =
-        parse(&std::fs::read(path).expect("export wrote it")).unwrap_or_else(|why| panic!("export: {why}"));
+    let rows = parse_tsv(&std::fs::read(path).expect("export wrote it"))
+        .unwrap_or_else(|reason| panic!("export: {reason}"));
     assert!(rows.is_sorted_by(|(a, _), (b, _)| a < b), "keys are in order, every key once");
-    rows.into_iter().filter(|(key, _)| !key.starts_with(APPENDERS)).collect()
+    rows.into_iter().filter(|(key, _)| !key.starts_with(APPENDER_KEY_PREFIX)).collect()
 }
 
 #[track_caller]
-fn assert_equal(found: &Rows, wanted: &Rows) {
-    let different = wanted.iter().find(|(key, value)| found.get(*key) != Some(value));
-    let foreign = found.keys().find(|key| !wanted.contains_key(*key));
+fn assert_equal(found: &Rows, expected: &Rows) {
+    let different = expected.iter().find(|(key, value)| found.get(*key) != Some(value));
+    let unexpected = found.keys().find(|key| !expected.contains_key(*key));
     let text = |key: &Vec<u8>| String::from_utf8_lossy(key).into_owned();
     assert!(
-        different.is_none() && foreign.is_none(),
+        different.is_none() && unexpected.is_none(),
         "{} rows instead of {}; missing or different: {:?}; foreign: {:?}",
         found.len(),
-        wanted.len(),
+        expected.len(),
         different.map(|(key, _)| text(key)),
-        foreign.map(text)
+        unexpected.map(text)
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_word_list_survives_everything() {
+async fn import_survives_reconfiguration_and_crashes() {
     let _permit = limiter::acquire(Weight::Heavy).await;
     let cluster = Arc::new(Cluster::builder().shards(SHARDS).start().await);
     let client = cluster.client().await;
     cluster.flotilla(&["ctl", "join", "1=1,2,3", "2=1,2,3", "--wait"]).await.expect(0, &[]);
     let appenders = Appenders::start(&cluster, 10).await;
-    appenders.more(20).await;
-    let (words, awkward) = (words(), awkward());
-    let (word_file, awkward_file) =
-        (file(&cluster, "words.tsv", &words), file(&cluster, "awkward.tsv", &awkward));
+    appenders.wait_for_acks(20).await;
+    let (word_list, edge_cases) = (word_rows(), edge_case_rows());
+    let (word_file, edge_case_file) = (
+        write_import_file(&cluster, "words.tsv", &word_list),
+        write_import_file(&cluster, "awkward.tsv", &edge_cases),
+    );
 
-    let began = Instant::now();
+    let started = Instant::now();
     let importer = cluster.clone();
     let import = tokio::spawn(async move {
         importer.flotilla(&["import", &word_file]).await.expect(0, &[]);
-        importer.flotilla(&["import", &awkward_file]).await.expect(0, &[]);
+        importer.flotilla(&["import", &edge_case_file]).await.expect(0, &[]);
     });
-    appenders.more(10).await;
+    appenders.wait_for_acks(10).await;
     cluster.flotilla(&["ctl", "join", "3=1,2,3"]).await.expect(0, &[]);
     cluster.flotilla(&["ctl", "join", "4=1,2,3"]).await.expect(0, &[]);
     cluster.flotilla(&["ctl", "leave", "1"]).await.expect(0, &[]);
@@ -83,24 +85,29 @@ async fn the_word_list_survives_everything() {
     kill_leader(&cluster, 0).await;
     println!("import still running after the leaders were killed: {}", !import.is_finished());
     import.await.expect("both files are imported");
-    println!("imported {} words and {} awkward rows in {:?}", words.len(), awkward.len(), began.elapsed());
+    println!(
+        "imported {} words and {} awkward rows in {:?}",
+        word_list.len(),
+        edge_cases.len(),
+        started.elapsed()
+    );
 
     cluster.wait_settled(&client).await;
-    appenders.more(10).await;
+    appenders.wait_for_acks(10).await;
     let histories = appenders.stop().await;
     cluster.kill9(NODES);
     cluster.restart(NODES);
 
-    let mut wanted: Rows = words;
-    wanted.extend(awkward);
-    assert_equal(&export(&cluster).await, &wanted);
-    judge(&client, &histories).await;
-    let shown = cluster.flotilla(&["--json", "ctl", "query"]).await.expect(0, &[]).json();
+    let mut expected: Rows = word_list;
+    expected.extend(edge_cases);
+    assert_equal(&export(&cluster).await, &expected);
+    verify_appends(&client, &histories).await;
+    let json = cluster.flotilla(&["--json", "ctl", "query"]).await.expect(0, &[]).json();
     let mut owners = BTreeMap::<u64, usize>::new();
-    for gid in shown["shards"].as_array().expect("a list of owners") {
+    for gid in json["shards"].as_array().expect("a list of owners") {
         *owners.entry(gid.as_u64().expect("a gid")).or_default() += 1;
     }
-    assert!(owners.keys().copied().eq([2, 3, 4]), "{shown}");
+    assert!(owners.keys().copied().eq([2, 3, 4]), "{json}");
     cluster.wait_settled(&client).await;
     cluster.flotilla(&["check"]).await.expect(0, &[]);
     cluster.flotilla(&["status"]).await.expect(0, &["healthy"]);

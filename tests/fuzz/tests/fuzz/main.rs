@@ -13,21 +13,21 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 /// The most that all corpora together may take: a repository is no place for gigabytes.
-const BYTES_MAX: u64 = 200 * 1024;
+const CORPUS_BYTES_MAX: u64 = 200 * 1024;
 
-fn corpus() -> PathBuf {
+fn corpus_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")
 }
 
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
-    let mut found: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
-    found.sort();
-    found
+fn list_dir(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
+    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
+    paths.sort();
+    paths
 }
 
 /// A few bytes changed, removed or repeated.
-fn mutated(input: &[u8], rng: &mut StdRng) -> Vec<u8> {
+fn mutate(input: &[u8], rng: &mut StdRng) -> Vec<u8> {
     let mut output = input.to_vec();
     for _ in 0..rng.random_range(1..4) {
         let at = rng.random_range(0..=output.len());
@@ -42,100 +42,100 @@ fn mutated(input: &[u8], rng: &mut StdRng) -> Vec<u8> {
 }
 
 fn replay(name: &str, target: fn(&[u8]), mutations: usize) {
-    let paths = files(&corpus().join(name));
+    let paths = list_dir(&corpus_dir().join(name));
     assert!(!paths.is_empty(), "the corpus of {name} is empty");
     for path in paths {
         let input = fs::read(&path).expect("a file of the corpus");
         let mut rng = StdRng::seed_from_u64(input.len() as u64);
-        let mutants = iter::repeat_with(|| mutated(&input, &mut rng)).take(mutations);
-        for tried in iter::once(input.clone()).chain(mutants) {
-            if catch_unwind(|| target(&tried)).is_err() {
-                panic!("{name} fails near {}: {}", path.display(), tried.escape_ascii());
+        let mutated_inputs = iter::repeat_with(|| mutate(&input, &mut rng)).take(mutations);
+        for candidate in iter::once(input.clone()).chain(mutated_inputs) {
+            if catch_unwind(|| target(&candidate)).is_err() {
+                panic!("{name} fails near {}: {}", path.display(), candidate.escape_ascii());
             }
         }
     }
 }
 
 #[test]
-fn wire() {
+fn wire_corpus_replays() {
     replay("wire", fuzz::wire::run, 100);
 }
 
 #[test]
-fn wire_has_the_messages_of_every_method() {
+fn wire_target_covers_every_rpc_message() {
     let names: Vec<&str> = fuzz::wire::MESSAGES.iter().map(|kind| (kind.name)()).collect();
-    let wanted = rpc_methods::methods().into_iter().flat_map(|method| method.messages);
+    let expected = rpc_methods::methods().into_iter().flat_map(|method| method.messages);
     let missing: Vec<String> =
-        wanted.filter(|message| !names.contains(&&*format!("flotilla_proto::{message}"))).collect();
+        expected.filter(|message| !names.contains(&&*format!("flotilla_proto::{message}"))).collect();
     assert!(missing.is_empty(), "tests/fuzz/src/wire.rs lacks {missing:?}");
 }
 
 #[test]
-fn rows() {
+fn rows_corpus_replays() {
     replay("rows", fuzz::rows::run, 100);
 }
 
 #[test]
-fn cursor() {
+fn cursor_corpus_replays() {
     replay("cursor", fuzz::cursor::run, 100);
 }
 
 #[test]
-fn settings() {
+fn settings_corpus_replays() {
     replay("settings", fuzz::settings::run, 100);
 }
 
 #[test]
-fn text() {
+fn text_corpus_replays() {
     replay("text", fuzz::text::run, 100);
 }
 
 #[test]
-fn history() {
+fn history_corpus_replays() {
     replay("history", fuzz::history::run, 100);
 }
 
 #[test]
-fn kv() {
+fn kv_corpus_replays() {
     replay("kv", fuzz::kv::run, 3);
 }
 
 #[test]
-fn schedule() {
+fn schedule_corpus_replays() {
     replay("schedule", fuzz::schedule::run, 3);
 }
 
 #[test]
-fn ctrler() {
+fn ctrler_corpus_replays() {
     replay("ctrler", fuzz::ctrler::run, 3);
 }
 
 #[test]
-fn dump() {
+fn dump_corpus_replays() {
     replay("dump", fuzz::dump::run, 100);
 }
 
 #[test]
-fn topology() {
+fn topology_corpus_replays() {
     replay("topology", fuzz::topology::run, 100);
 }
 
 #[test]
-fn import() {
+fn import_corpus_replays() {
     replay("import", fuzz::import::run, 100);
 }
 
 #[test]
 #[should_panic(expected = "wire fails near")]
-fn a_target_that_fails_is_flagged_with_its_input() {
+fn failing_target_is_reported_with_its_input() {
     replay("wire", |_| panic!("an injected failure"), 0);
 }
 
 /// The examples that searches begin with are in the corpus; `UPDATE_CORPUS=1` writes them there.
 #[test]
-fn the_corpus_holds_the_examples_and_is_small() {
+fn corpus_contains_examples_and_fits_size_limit() {
     for (nth, (target, example)) in fuzz::seeds::all().into_iter().enumerate() {
-        let path = corpus().join(target).join(format!("example-{nth:02}"));
+        let path = corpus_dir().join(target).join(format!("example-{nth:02}"));
         if std::env::var_os("UPDATE_CORPUS").is_some() {
             fs::create_dir_all(path.parent().expect("a folder")).expect("the corpus can be written");
             fs::write(&path, &example).expect("the corpus can be written");
@@ -143,7 +143,10 @@ fn the_corpus_holds_the_examples_and_is_small() {
         let stored = fs::read(&path).unwrap_or_default();
         assert!(stored == example, "{} is not the example: run with UPDATE_CORPUS=1", path.display());
     }
-    let inputs = files(&corpus()).into_iter().flat_map(|folder| files(&folder));
+    let inputs = list_dir(&corpus_dir()).into_iter().flat_map(|dir| list_dir(&dir));
     let bytes: u64 = inputs.map(|path| path.metadata().expect("a file").len()).sum();
-    assert!(bytes <= BYTES_MAX, "the corpus has {bytes} bytes, the limit is {BYTES_MAX}: minimise it");
+    assert!(
+        bytes <= CORPUS_BYTES_MAX,
+        "the corpus has {bytes} bytes, the limit is {CORPUS_BYTES_MAX}: minimise it"
+    );
 }

@@ -6,18 +6,18 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use flotilla_bench::{
-    Contender, Disk, Distribution, Machine, Matrix, Op, Pace, Plan, Processes, Report, Row, Target,
-    measure_disk, row,
+    BenchPlan, BenchReport, BenchTarget, ComparisonRow, Distribution, FsyncLatency, HostInfo, LoadMode,
+    Matrix, Op, Processes, Target, compare_targets, measure_disk,
 };
 use flotilla_cli::endpoints::{self, Endpoints};
-use flotilla_cli::{Common, duration, exit, output};
+use flotilla_cli::{GlobalArgs, duration, exit, output};
 use serde_json::{Value, json};
 
-use super::live::LiveLine;
-use super::{failed, show};
+use super::status_line::StatusLine;
+use super::{show, to_exit_error};
 
 /// How long the disk is measured.
-const DISK_LENGTH: Duration = Duration::from_millis(300);
+const DISK_PROBE_DURATION: Duration = Duration::from_millis(300);
 
 /// What `bench` takes without a further command.
 #[derive(Args, Debug)]
@@ -25,7 +25,7 @@ pub struct LoadArgs {
     #[command(flatten)]
     pub targets: TargetArgs,
     #[command(flatten)]
-    pub shape: ShapeArgs,
+    pub workload: WorkloadArgs,
     /// What clients do: put, get, append, mixed or scan
     #[arg(long, default_value = "put")]
     op: Op,
@@ -62,7 +62,7 @@ pub struct TargetArgs {
 
 /// What all shapes have.
 #[derive(Args, Debug)]
-pub struct ShapeArgs {
+pub struct WorkloadArgs {
     /// On how many keys
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     keys: u32,
@@ -82,17 +82,17 @@ pub struct ShapeArgs {
     #[arg(long, default_value = "10s", value_parser = duration::parse)]
     duration: Duration,
     /// For how long to work before measuring; 0 for not at all
-    #[arg(long, default_value = "2s", value_parser = warm_up)]
+    #[arg(long, default_value = "2s", value_parser = parse_warm_up)]
     warm_up: Duration,
     /// How often to measure each target; of several rounds the middle one counts
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     rounds: u16,
     /// On how many keys it is checked that what was acknowledged is there; 0: on none
     #[arg(long, value_name = "N", default_value_t = 500)]
-    watch_keys: u32,
+    verify_keys: u32,
     /// The keys that reads need are there from an earlier run with the same --keys, --prefix and --value-size
     #[arg(long)]
-    filled: bool,
+    prefilled: bool,
     /// What keys begin with
     #[arg(long, default_value = "bench:")]
     prefix: String,
@@ -101,7 +101,7 @@ pub struct ShapeArgs {
     seed: u64,
 }
 
-fn warm_up(text: &str) -> Result<Duration, String> {
+fn parse_warm_up(text: &str) -> Result<Duration, String> {
     if text.trim_start_matches('0').trim_end_matches('s').is_empty() {
         Ok(Duration::ZERO)
     } else {
@@ -109,10 +109,10 @@ fn warm_up(text: &str) -> Result<Duration, String> {
     }
 }
 
-impl ShapeArgs {
+impl WorkloadArgs {
     /// A plan of this shape, for one client that puts.
-    pub fn plan(&self) -> Plan {
-        Plan {
+    pub fn plan(&self) -> BenchPlan {
+        BenchPlan {
             op: Op::Put,
             clients: 1,
             connections: 1,
@@ -121,12 +121,12 @@ impl ShapeArgs {
             value_bytes: self.value_size,
             reads_percent: self.reads,
             scan_rows: self.scan_rows,
-            pace: Pace::Closed,
+            load_mode: LoadMode::ClosedLoop,
             duration: self.duration,
             warm_up: self.warm_up,
             prefix: self.prefix.clone(),
-            watched: self.watch_keys,
-            filled: self.filled,
+            watched_keys: self.verify_keys,
+            filled: self.prefilled,
             seed: self.seed,
         }
     }
@@ -139,101 +139,101 @@ impl ShapeArgs {
 
 impl TargetArgs {
     /// Everybody who is to be measured, once.
-    pub fn contenders(&self, common: &Common, plan: &Plan) -> Result<Vec<Contender>> {
-        let mut found: Vec<Contender> = Vec::new();
+    pub fn contenders(&self, common: &GlobalArgs, plan: &BenchPlan) -> Result<Vec<BenchTarget>> {
+        let mut contenders: Vec<BenchTarget> = Vec::new();
         for &target in &self.targets {
-            if found.iter().any(|one| one.target() == target) {
-                return Err(exit::misuse(format!(
+            if contenders.iter().any(|contender| contender.target() == target) {
+                return Err(exit::usage_error(format!(
                     "--target names {target} twice: once is enough, see --rounds"
                 )));
             }
-            plan.check(target).map_err(failed)?;
+            plan.validate(target).map_err(to_exit_error)?;
             let endpoints = match target {
                 Target::Flotilla => &common.endpoints,
                 Target::Etcd => &self.etcd,
                 Target::Redis => &self.redis,
             };
             let pids = Processes::new(self.server_pids.iter().copied());
-            found.push(
-                Contender::new(target, endpoints.0.clone(), pids, rand::random(), plan)
-                    .within(common.timeout),
+            contenders.push(
+                BenchTarget::new(target, endpoints.0.clone(), pids, rand::random(), plan)
+                    .with_timeout(common.timeout),
             );
         }
-        if found.len() > 1 && !self.server_pids.is_empty() {
-            return Err(exit::misuse(
+        if contenders.len() > 1 && !self.server_pids.is_empty() {
+            return Err(exit::usage_error(
                 "--server-pids is for one target: leave it out, they are found by their ports",
             ));
         }
-        Ok(found)
+        Ok(contenders)
     }
 
     /// The sync time of the servers' disk.
-    pub fn measure_disk(&self) -> Result<Disk> {
-        measure_disk(&self.disk, DISK_LENGTH).map_err(failed)
+    pub fn measure_disk(&self) -> Result<FsyncLatency> {
+        measure_disk(&self.disk, DISK_PROBE_DURATION).map_err(to_exit_error)
     }
 }
 
 impl LoadArgs {
-    fn plan(&self) -> Plan {
-        Plan {
+    fn plan(&self) -> BenchPlan {
+        BenchPlan {
             op: self.op,
             clients: self.clients,
             connections: self.connections.unwrap_or_else(|| Matrix::connections(self.clients)),
-            pace: self.rate.map_or(Pace::Closed, Pace::Open),
-            ..self.shape.plan()
+            load_mode: self.rate.map_or(LoadMode::ClosedLoop, LoadMode::OpenLoop),
+            ..self.workload.plan()
         }
     }
 }
 
 /// `flotilla-lab bench` without a further command.
-pub async fn run(common: &Common, args: LoadArgs) -> Result<()> {
+pub async fn run(common: &GlobalArgs, args: LoadArgs) -> Result<()> {
     let plan = args.plan();
     let mut contenders = args.targets.contenders(common, &plan)?;
-    let machine = Machine::here();
+    let host = HostInfo::detect();
     let disk = args.targets.measure_disk()?;
-    let line = LiveLine::new();
-    let what = format!("{}, {} clients", plan.op, plan.clients);
-    let voice = |live: &_| line.show(&what, live);
-    let measuring = Box::pin(row(&mut contenders, &plan, args.shape.rounds(), &voice));
-    let done = tokio::select! {
-        done = measuring => done.map_err(failed)?,
-        _ = tokio::signal::ctrl_c() => return Err(exit::no("stopped before the end: there is no figure")),
+    let line = StatusLine::new();
+    let label = format!("{}, {} clients", plan.op, plan.clients);
+    let on_progress = |live: &_| line.show(&label, live);
+    let measuring = Box::pin(compare_targets(&mut contenders, &plan, args.workload.rounds(), &on_progress));
+    let result = tokio::select! {
+        result = measuring => result.map_err(to_exit_error)?,
+        _ = tokio::signal::ctrl_c() => return Err(exit::failure("stopped before the end: there is no figure")),
     };
     drop(line);
     if common.json {
-        output::json(&as_json(&done, &disk, &machine))?;
+        output::json(&as_json(&result, &disk, &host))?;
     } else {
-        show::row(&done)?;
-        show::surroundings(&disk, &machine)?;
+        show::row(&result)?;
+        show::environment(&disk, &host)?;
     }
-    verdict(&done.runs)
+    check_runs(&result.runs)
 }
 
 /// One target: its report, with what is around it. Several: a list, and the ratios.
-fn as_json(row: &Row, disk: &Disk, machine: &Machine) -> Value {
-    let around = json!({ "disk": disk, "machine": machine });
+fn as_json(row: &ComparisonRow, disk: &FsyncLatency, host: &HostInfo) -> Value {
+    let environment = json!({ "disk": disk, "machine": host });
     let mut value = match (&row.results[..], row.runs.len()) {
         ([only], 1) => json!(only),
         _ => json!({ "results": row.results, "ratios": row.ratios, "runs": row.runs }),
     };
-    if let (Some(value), Some(around)) = (value.as_object_mut(), around.as_object()) {
-        value.extend(around.clone());
+    if let (Some(value), Some(environment)) = (value.as_object_mut(), environment.as_object()) {
+        value.extend(environment.clone());
     }
     value
 }
 
 /// Something that was acknowledged and is not there, and a run without any success, are failures.
-pub fn verdict(runs: &[Report]) -> Result<()> {
-    if let Some(wrong) = runs.iter().find(|run| run.violations > 0) {
-        let first = wrong.complaints.join("; ");
-        return Err(exit::no(format!(
+pub fn check_runs(runs: &[BenchReport]) -> Result<()> {
+    if let Some(failed_run) = runs.iter().find(|run| run.violations > 0) {
+        let first = failed_run.first_violations.join("; ");
+        return Err(exit::failure(format!(
             "{} of {} checks failed for {}: what it acknowledged or answered is wrong, so its figures mean nothing: {first}",
-            wrong.violations, wrong.checks, wrong.target
+            failed_run.violations, failed_run.checks, failed_run.target
         )));
     }
     if let Some(idle) = runs.iter().find(|run| run.ops == 0) {
         let first = idle.first_error.as_deref().unwrap_or("it did not even fail");
-        return Err(exit::no(format!("{} acknowledged nothing: {first}", idle.target)));
+        return Err(exit::failure(format!("{} acknowledged nothing: {first}", idle.target)));
     }
     Ok(())
 }

@@ -5,13 +5,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use flotilla_bench::{Contender, Machine, Matrix, Op, Plan, Row, Sheet, Target, plot, put_into, today};
-use flotilla_cli::{Common, duration, exit, output};
+use flotilla_bench::{
+    BenchPlan, BenchTarget, ComparisonRow, HostInfo, Matrix, Op, ResultsPage, Target, plot,
+    replace_results_section, today,
+};
+use flotilla_cli::{GlobalArgs, duration, exit, output};
 use serde_json::json;
 
-use super::live::LiveLine;
-use super::load::{ShapeArgs, TargetArgs, verdict};
-use super::{failed, show};
+use super::load::{TargetArgs, WorkloadArgs, check_runs};
+use super::status_line::StatusLine;
+use super::{show, to_exit_error};
 
 /// What `bench matrix` takes.
 #[derive(Args, Debug)]
@@ -19,7 +22,7 @@ pub struct MatrixArgs {
     #[command(flatten)]
     targets: TargetArgs,
     #[command(flatten)]
-    shape: ShapeArgs,
+    workload: WorkloadArgs,
     /// What clients do, separated by commas
     #[arg(long, value_delimiter = ',', default_value = "put,get")]
     ops: Vec<Op>,
@@ -34,58 +37,68 @@ pub struct MatrixArgs {
     plot: Option<PathBuf>,
     /// Write every figure to this file, as JSON
     #[arg(long, value_name = "FILE")]
-    figures: Option<PathBuf>,
+    results: Option<PathBuf>,
     /// What a target is, in words for the page: flotilla=..., etcd=...
-    #[arg(long = "say", value_name = "TARGET=WORDS", value_parser = say)]
-    say: Vec<(Target, String)>,
+    #[arg(long = "say", value_name = "TARGET=WORDS", value_parser = parse_description)]
+    descriptions: Vec<(Target, String)>,
 }
 
-fn say(text: &str) -> Result<(Target, String), String> {
-    let (target, words) = text.split_once('=').ok_or_else(|| format!("{text:?} is not TARGET=WORDS"))?;
-    Ok((target.parse()?, words.to_owned()))
+fn parse_description(text: &str) -> Result<(Target, String), String> {
+    let (target, description) =
+        text.split_once('=').ok_or_else(|| format!("{text:?} is not TARGET=WORDS"))?;
+    Ok((target.parse()?, description.to_owned()))
 }
 
 /// `flotilla-lab bench matrix`.
-pub async fn run(common: &Common, args: MatrixArgs) -> Result<()> {
-    let plan = args.shape.plan();
+pub async fn run(common: &GlobalArgs, args: MatrixArgs) -> Result<()> {
+    let plan = args.workload.plan();
     let matrix = Matrix::new(&args.ops, &args.clients);
     let mut contenders = args.targets.contenders(common, &plan)?;
-    check(&matrix, &contenders, &plan, &args)?;
-    let (machine, before) = (Machine::here(), args.targets.measure_disk()?);
-    let rows = measure(&matrix, &mut contenders, &plan, args.shape.rounds(), common.json).await?;
-    let sheet = Sheet {
+    validate(&matrix, &contenders, &plan, &args)?;
+    let (host, before) = (HostInfo::detect(), args.targets.measure_disk()?);
+    let rows = measure(&matrix, &mut contenders, &plan, args.workload.rounds(), common.json).await?;
+    let sheet = ResultsPage {
         date: today(),
-        machine,
+        host,
         disks: [before, args.targets.measure_disk()?],
-        runs: runs(&plan, args.shape.rounds()),
-        targets: args.say.clone(),
+        runs_description: describe_runs(&plan, args.workload.rounds()),
+        targets: args.descriptions.clone(),
         rows,
     };
-    write(&args, &sheet)?;
+    write_outputs(&args, &sheet)?;
     if common.json {
-        output::json(&figures(&sheet))?;
+        output::json(&results_json(&sheet))?;
     } else {
-        show::surroundings(&sheet.disks[1], &sheet.machine)?;
+        show::environment(&sheet.disks[1], &sheet.host)?;
     }
     let all: Vec<_> = sheet.rows.iter().flat_map(|row| row.runs.clone()).collect();
-    verdict(&all)
+    check_runs(&all)
 }
 
 /// Everything that can be wrong is found before hours of measuring.
-fn check(matrix: &Matrix, contenders: &[Contender], plan: &Plan, args: &MatrixArgs) -> Result<()> {
+fn validate(matrix: &Matrix, contenders: &[BenchTarget], plan: &BenchPlan, args: &MatrixArgs) -> Result<()> {
     for cell in &matrix.cells {
-        let plan = Plan { op: cell.op, clients: cell.clients, connections: cell.connections, ..plan.clone() };
-        let able: Vec<_> = contenders.iter().filter(|one| one.target().why_not(cell.op).is_none()).collect();
-        able.iter().try_for_each(|one| plan.check(one.target()).map_err(failed))?;
-        if able.is_empty() {
-            return Err(exit::misuse(format!("none of the targets can {}: leave it out of --ops", cell.op)));
+        let plan =
+            BenchPlan { op: cell.op, clients: cell.clients, connections: cell.connections, ..plan.clone() };
+        let supported: Vec<_> = contenders
+            .iter()
+            .filter(|contender| contender.target().unsupported_reason(cell.op).is_none())
+            .collect();
+        supported
+            .iter()
+            .try_for_each(|contender| plan.validate(contender.target()).map_err(to_exit_error))?;
+        if supported.is_empty() {
+            return Err(exit::usage_error(format!(
+                "none of the targets can {}: leave it out of --ops",
+                cell.op
+            )));
         }
     }
     let Some(page) = &args.page else { return Ok(()) };
     let text = fs::read_to_string(page).with_context(|| format!("cannot read {}", page.display()))?;
-    match put_into(&text, "") {
+    match replace_results_section(&text, "") {
         Some(_) => Ok(()),
-        None => Err(exit::misuse(format!(
+        None => Err(exit::usage_error(format!(
             "{} has no place for figures: it needs the marks of wiki/Performance.md",
             page.display()
         ))),
@@ -94,57 +107,57 @@ fn check(matrix: &Matrix, contenders: &[Contender], plan: &Plan, args: &MatrixAr
 
 async fn measure(
     matrix: &Matrix,
-    contenders: &mut [Contender],
-    plan: &Plan,
+    contenders: &mut [BenchTarget],
+    plan: &BenchPlan,
     rounds: usize,
     quiet: bool,
-) -> Result<Vec<Row>> {
-    let line = LiveLine::new();
-    let voice = |live: &_| line.show("matrix", live);
-    let mut each = |row: &Row| {
-        let told = if quiet { Ok(()) } else { show::row(row) };
+) -> Result<Vec<ComparisonRow>> {
+    let line = StatusLine::new();
+    let on_progress = |live: &_| line.show("matrix", live);
+    let mut on_row = |row: &ComparisonRow| {
+        let printed = if quiet { Ok(()) } else { show::row(row) };
         // If nobody reads any more, the files are still wanted.
-        told.unwrap_or_else(|error| line.note(error));
+        printed.unwrap_or_else(|error| line.println(error));
     };
-    let measuring = Box::pin(matrix.run(contenders, plan, rounds, &voice, &mut each));
+    let measuring = Box::pin(matrix.run(contenders, plan, rounds, &on_progress, &mut on_row));
     tokio::select! {
-        rows = measuring => rows.map_err(failed),
-        _ = tokio::signal::ctrl_c() => Err(exit::no("stopped before the end: nothing was written")),
+        rows = measuring => rows.map_err(to_exit_error),
+        _ = tokio::signal::ctrl_c() => Err(exit::failure("stopped before the end: nothing was written")),
     }
 }
 
-fn runs(plan: &Plan, rounds: usize) -> String {
+fn describe_runs(plan: &BenchPlan, rounds: usize) -> String {
     format!(
         "Each figure is the middle one of {rounds} runs of {} after {} of warm-up, targets in turn; values of {} bytes, {} keys, {}.",
-        duration::shown(plan.duration),
-        duration::shown(plan.warm_up),
+        duration::format(plan.duration),
+        duration::format(plan.warm_up),
         plan.value_bytes,
         plan.keys,
         plan.distribution
     )
 }
 
-fn figures(sheet: &Sheet) -> serde_json::Value {
-    json!({ "date": sheet.date, "machine": sheet.machine, "disks": sheet.disks, "rows": sheet.rows })
+fn results_json(sheet: &ResultsPage) -> serde_json::Value {
+    json!({ "date": sheet.date, "machine": sheet.host, "disks": sheet.disks, "rows": sheet.rows })
 }
 
-fn write(args: &MatrixArgs, sheet: &Sheet) -> Result<()> {
+fn write_outputs(args: &MatrixArgs, sheet: &ResultsPage) -> Result<()> {
     if let Some(path) = &args.plot {
-        put(path, &plot(&sheet.rows))?;
+        write_file(path, &plot(&sheet.rows))?;
     }
-    if let Some(path) = &args.figures {
-        put(path, &format!("{}\n", figures(sheet)))?;
+    if let Some(path) = &args.results {
+        write_file(path, &format!("{}\n", results_json(sheet)))?;
     }
     let Some(path) = &args.page else { return Ok(()) };
     // The picture is named as it is seen from the page: they stand in one folder.
-    let picture =
+    let plot_name =
         args.plot.as_deref().and_then(Path::file_name).unwrap_or_default().to_string_lossy().into_owned();
     let page = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let page = put_into(&page, &sheet.markdown(&picture))
+    let page = replace_results_section(&page, &sheet.to_markdown(&plot_name))
         .context("the page lost its marks while it was measured")?;
-    put(path, &page)
+    write_file(path, &page)
 }
 
-fn put(path: &Path, text: &str) -> Result<()> {
+fn write_file(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }

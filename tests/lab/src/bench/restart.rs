@@ -5,26 +5,26 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use flotilla_bench::{Gap, Gaps};
+use flotilla_bench::{GapMonitor, WriteGapStats};
 use flotilla_cli::{
-    ClusterDir, Common, Progress, cluster_health, exit, output, probe, running_node, start_missing_nodes,
+    ClusterDir, GlobalArgs, Progress, cluster_health, exit, output, probe, running_node, start_missing_nodes,
     stop_nodes,
 };
 use flotilla_proto::ctrl_v1::{GroupState, Replica};
 use flotilla_types::GroupId;
 use serde_json::json;
 
-use super::failed;
+use super::to_exit_error;
 use crate::node_binary::NodeBinary;
 
 /// How long the cluster may take to be whole again.
-const WHOLE_MAX: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to look.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long nothing is done before each fault, and how long its consequences may take to be seen.
-const PEACE: Duration = Duration::from_millis(1500);
+const BASELINE_DURATION: Duration = Duration::from_millis(1500);
 /// How long a leader that is moved is watched. So is the end of each peace, no longer: the longer one looks, the longer the longest gap.
-const WATCH: Duration = Duration::from_millis(500);
+const OBSERVATION_WINDOW: Duration = Duration::from_millis(500);
 
 /// What `bench restart` takes.
 #[derive(Args, Debug)]
@@ -50,104 +50,116 @@ pub struct RestartArgs {
 
 /// The gaps of one kind of event, in milliseconds.
 #[derive(Default)]
-struct Gaped {
+struct GapStats {
     gaps: Vec<f64>,
 }
 
-impl Gaped {
-    fn add(&mut self, gap: Gap) {
+impl GapStats {
+    fn add(&mut self, gap: WriteGapStats) {
         self.gaps.push(gap.gap_ms);
         self.gaps.sort_by(f64::total_cmp);
     }
 
     fn json(&self) -> serde_json::Value {
-        json!({ "count": self.gaps.len(), "gap_p50_ms": self.middle(), "gap_max_ms": self.worst() })
+        json!({ "count": self.gaps.len(), "gap_p50_ms": self.median(), "gap_max_ms": self.max() })
     }
 
-    fn middle(&self) -> f64 {
+    fn median(&self) -> f64 {
         self.gaps.get(self.gaps.len() / 2).copied().unwrap_or(0.0)
     }
 
-    fn worst(&self) -> f64 {
+    fn max(&self) -> f64 {
         self.gaps.last().copied().unwrap_or(0.0)
     }
 
-    fn line(&self, what: &str) -> Result<()> {
+    fn print(&self, label: &str) -> Result<()> {
         if self.gaps.is_empty() {
             return Ok(());
         }
-        let (count, middle, worst) = (self.gaps.len(), self.middle(), self.worst());
+        let (count, median, max) = (self.gaps.len(), self.median(), self.max());
         output::line(format_args!(
-            "{what:<22} {count:>4} times: longest gap {middle:.1} ms (p50), {worst:.1} ms (worst)"
+            "{label:<22} {count:>4} times: longest gap {median:.1} ms (p50), {max:.1} ms (worst)"
         ))
     }
 }
 
-struct Bench<'a> {
-    common: &'a Common,
+struct RestartBench<'a> {
+    common: &'a GlobalArgs,
     dir: ClusterDir,
     binary: PathBuf,
-    gaps: Gaps,
+    gaps: GapMonitor,
     progress: Progress,
 }
 
 /// `flotilla-lab bench restart`.
-pub async fn run(common: &Common, args: RestartArgs) -> Result<()> {
-    let missing =
-        || exit::misuse(format!("there is no cluster in {}: start one with flotilla up", args.dir.display()));
+pub async fn run(common: &GlobalArgs, args: RestartArgs) -> Result<()> {
+    let missing = || {
+        exit::usage_error(format!(
+            "there is no cluster in {}: start one with flotilla up",
+            args.dir.display()
+        ))
+    };
     let dir = ClusterDir::open(&args.dir)?.ok_or_else(missing)?;
     let binary = args.binary.path()?;
-    let gaps = Gaps::start(&common.endpoints.0, args.writers, rand::random(), common.timeout).await;
-    let bench = Bench { common, dir, binary, gaps: gaps.map_err(failed)?, progress: Progress::steps() };
-    let (mut peace, mut moved, mut drained, mut killed) =
-        (Gaped::default(), Gaped::default(), Gaped::default(), Gaped::default());
+    let gaps = GapMonitor::start(&common.endpoints.0, args.writers, rand::random(), common.timeout).await;
+    let bench = RestartBench {
+        common,
+        dir,
+        binary,
+        gaps: gaps.map_err(to_exit_error)?,
+        progress: Progress::spinner(),
+    };
+    let (mut baseline, mut transferred, mut restarted, mut killed) =
+        (GapStats::default(), GapStats::default(), GapStats::default(), GapStats::default());
     for number in 0..args.transfers {
-        peace.add(bench.peace().await);
-        moved.add(bench.transfer(number).await?);
+        baseline.add(bench.measure_baseline().await);
+        transferred.add(bench.transfer(number).await?);
     }
     let nodes: Vec<u32> = bench.dir.nodes().collect();
     for node in nodes.iter().cycle().take(nodes.len() * args.rounds as usize) {
-        peace.add(bench.peace().await);
-        drained.add(bench.restart(*node, false).await?);
+        baseline.add(bench.measure_baseline().await);
+        restarted.add(bench.restart(*node, false).await?);
     }
     for _ in 0..args.kills {
-        peace.add(bench.peace().await);
-        killed.add(bench.kill_a_leader().await?);
+        baseline.add(bench.measure_baseline().await);
+        killed.add(bench.kill_leader().await?);
     }
-    let seen = bench.gaps.seen();
-    let complaints = bench.gaps.end().await;
+    let totals = bench.gaps.stats();
+    let violations = bench.gaps.finish().await;
     drop(bench.progress);
     if common.json {
         output::json(&json!({
-            "baseline": peace.json(), "transfer": moved.json(), "restart": drained.json(), "kill": killed.json(),
-            "writes": seen.writes, "errors": seen.errors, "violations": complaints.len(),
+            "baseline": baseline.json(), "transfer": transferred.json(), "restart": restarted.json(), "kill": killed.json(),
+            "writes": totals.writes, "errors": totals.errors, "violations": violations.len(),
         }))?;
     } else {
-        peace.line("nothing happens")?;
-        moved.line("a leader is moved")?;
-        drained.line("a node is restarted")?;
-        killed.line("a node is killed")?;
-        output::line(format_args!("{} writes acknowledged, {} failed", seen.writes, seen.errors))?;
+        baseline.print("nothing happens")?;
+        transferred.print("a leader is moved")?;
+        restarted.print("a node is restarted")?;
+        killed.print("a node is killed")?;
+        output::line(format_args!("{} writes acknowledged, {} failed", totals.writes, totals.errors))?;
     }
-    match complaints.first() {
-        Some(first) => Err(exit::no(format!("{} keys are not as acknowledged: {first}", complaints.len()))),
+    match violations.first() {
+        Some(first) => {
+            Err(exit::failure(format!("{} keys are not as acknowledged: {first}", violations.len())))
+        }
         None => Ok(()),
     }
 }
 
-impl Bench<'_> {
-    async fn peace(&self) -> Gap {
-        tokio::time::sleep(PEACE.saturating_sub(WATCH)).await;
-        self.gaps.open();
-        tokio::time::sleep(WATCH).await;
-        self.gaps.seen()
+impl RestartBench<'_> {
+    async fn measure_baseline(&self) -> WriteGapStats {
+        tokio::time::sleep(BASELINE_DURATION.saturating_sub(OBSERVATION_WINDOW)).await;
+        self.gaps.reset_window();
+        tokio::time::sleep(OBSERVATION_WINDOW).await;
+        self.gaps.stats()
     }
 
     /// Moves the leader of one group after the other.
-    async fn transfer(&self, number: u32) -> Result<Gap> {
-        let view = probe::view(&self.common.endpoints.0, self.common.timeout).await?;
+    async fn transfer(&self, number: u32) -> Result<WriteGapStats> {
+        let view = probe::cluster_view(&self.common.endpoints.0, self.common.timeout).await?;
         let live =
-            view.directory.groups.iter().filter(|group| group.gid != 0 && group.state() == GroupState::Live);
+            view.registry.groups.iter().filter(|group| group.gid != 0 && group.state() == GroupState::Live);
         let groups: Vec<_> = live.collect();
         let group = groups.get(number as usize % groups.len().max(1)).context("the cluster has no group")?;
         let leader = view.leader(group.gid).map_or(0, |(node, _)| node);
@@ -155,56 +167,56 @@ impl Bench<'_> {
         let to = others
             .get(number as usize % others.len().max(1))
             .context("a group of one replica has one leader")?;
-        self.progress.say(format!("group {}: from node {leader} to node {}", group.gid, to.node));
-        self.gaps.open();
+        self.progress.set_status(format!("group {}: from node {leader} to node {}", group.gid, to.node));
+        self.gaps.reset_window();
         self.gaps.client().admin().transfer_leader(GroupId(group.gid), to.node).await?;
-        tokio::time::sleep(WATCH).await;
-        Ok(self.gaps.seen())
+        tokio::time::sleep(OBSERVATION_WINDOW).await;
+        Ok(self.gaps.stats())
     }
 
     /// Stops a node and starts it again. The gap is that of the stop.
-    async fn restart(&self, node: u32, kill: bool) -> Result<Gap> {
+    async fn restart(&self, node: u32, kill: bool) -> Result<WriteGapStats> {
         let running =
-            running_node(&self.dir.node(node)).with_context(|| format!("node {node} does not run"))?;
-        self.progress.say(format!("node {node} is {}", if kill { "killed" } else { "restarted" }));
-        self.gaps.open();
+            running_node(&self.dir.node_dir(node)).with_context(|| format!("node {node} does not run"))?;
+        self.progress.set_status(format!("node {node} is {}", if kill { "killed" } else { "restarted" }));
+        self.gaps.reset_window();
         if kill {
             running.kill()?;
-            tokio::time::sleep(PEACE).await;
+            tokio::time::sleep(BASELINE_DURATION).await;
         } else {
             stop_nodes(&self.dir, &[(node, running)]).await?;
         }
-        let seen = self.gaps.seen();
+        let during = self.gaps.stats();
         start_missing_nodes(&self.dir, &self.binary).await?;
-        self.until_whole().await?;
+        self.wait_until_healthy().await?;
         // A gap that had not ended when it was looked at is longer by now.
-        let after = self.gaps.seen();
-        Ok(if after.gap_ms > seen.gap_ms { after } else { seen })
+        let after = self.gaps.stats();
+        Ok(if after.gap_ms > during.gap_ms { after } else { during })
     }
 
-    async fn kill_a_leader(&self) -> Result<Gap> {
-        let view = probe::view(&self.common.endpoints.0, self.common.timeout).await?;
-        let groups = view.directory.groups.iter().filter(|group| group.gid != 0);
+    async fn kill_leader(&self) -> Result<WriteGapStats> {
+        let view = probe::cluster_view(&self.common.endpoints.0, self.common.timeout).await?;
+        let groups = view.registry.groups.iter().filter(|group| group.gid != 0);
         let leader = groups.filter_map(|group| view.leader(group.gid)).map(|(node, _)| node).next();
         let node = u32::try_from(leader.context("no group has a leader")?).context("a node id of `up`")?;
         self.restart(node, true).await
     }
 
     /// Waits until every replica follows a leader again.
-    async fn until_whole(&self) -> Result<()> {
+    async fn wait_until_healthy(&self) -> Result<()> {
         let started = Instant::now();
         loop {
-            let view = probe::view(&self.common.endpoints.0, self.common.timeout).await;
-            let whole = view.is_ok_and(|view| cluster_health(&view).problems.is_empty());
-            if whole {
+            let view = probe::cluster_view(&self.common.endpoints.0, self.common.timeout).await;
+            let healthy = view.is_ok_and(|view| cluster_health(&view).problems.is_empty());
+            if healthy {
                 return Ok(());
             }
-            if started.elapsed() >= WHOLE_MAX {
+            if started.elapsed() >= RECOVERY_TIMEOUT {
                 return Err(exit::unreachable(
                     "the cluster is not whole again after a minute: see flotilla status",
                 ));
             }
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

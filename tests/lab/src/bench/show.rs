@@ -1,12 +1,12 @@
 //! Figures for people.
 
 use anyhow::Result;
-use flotilla_bench::{Disk, Machine, Ratio, Report, Row};
+use flotilla_bench::{BenchReport, ComparisonRow, FsyncLatency, HostInfo, Ratio};
 use flotilla_cli::output;
-use flotilla_cli::table::{size, table, text};
+use flotilla_cli::table::{format_bytes, render, table};
 
 /// One shape of load: a line for each target, then what one reached by the other.
-pub fn row(row: &Row) -> Result<()> {
+pub fn row(row: &ComparisonRow) -> Result<()> {
     let headings = [
         "target",
         "op",
@@ -24,12 +24,12 @@ pub fn row(row: &Row) -> Result<()> {
     for report in &row.results {
         table.add_row(cells(report));
     }
-    output::raw(&[text(&table).as_bytes()])?;
-    row.results.iter().try_for_each(remarks)?;
-    row.ratios.iter().try_for_each(|ratio| output::line(words(ratio)))
+    output::raw(&[render(&table).as_bytes()])?;
+    row.results.iter().try_for_each(print_notes)?;
+    row.ratios.iter().try_for_each(|ratio| output::line(format_ratio(ratio)))
 }
 
-fn cells(report: &Report) -> [String; 11] {
+fn cells(report: &BenchReport) -> [String; 11] {
     let ms = |us: u64| format!("{:.2}", us as f64 / 1e3);
     let servers = report.server_cpu_us_per_op.map_or_else(|| "?".to_owned(), |us| format!("{us:.0}"));
     [
@@ -48,7 +48,7 @@ fn cells(report: &Report) -> [String; 11] {
 }
 
 /// What a reader of the table should know besides.
-fn remarks(report: &Report) -> Result<()> {
+fn print_notes(report: &BenchReport) -> Result<()> {
     let target = report.target;
     if let Some(first) = &report.first_error {
         output::line(format_args!("{target}: {} operations failed, first: {first}", report.errors))?;
@@ -65,7 +65,7 @@ fn remarks(report: &Report) -> Result<()> {
         output::line(format_args!("{target}: nothing was checked (--watch-keys 0)"))?;
     }
     let memory =
-        report.server_resident_bytes.map(|bytes| format!(", servers hold {} of memory", size(bytes)));
+        report.server_resident_bytes.map(|bytes| format!(", servers hold {} of memory", format_bytes(bytes)));
     let written = report
         .server_written_bytes_per_op
         .map(|bytes| format!(", wrote {bytes:.0} bytes for each operation"));
@@ -79,18 +79,18 @@ fn remarks(report: &Report) -> Result<()> {
 }
 
 /// A ratio in words.
-pub fn words(ratio: &Ratio) -> String {
-    let Ratio { of, to, ops_per_s, p50, p99 } = ratio;
+pub fn format_ratio(ratio: &Ratio) -> String {
+    let Ratio { target, peer, ops_per_s, p50, p99 } = ratio;
     format!(
-        "{of} by {to}: {ops_per_s:.2} times the operations, {p50:.2} times the p50, {p99:.2} times the p99"
+        "{target} by {peer}: {ops_per_s:.2} times the operations, {p50:.2} times the p50, {p99:.2} times the p99"
     )
 }
 
 /// What figures were measured on.
-pub fn surroundings(disk: &Disk, machine: &Machine) -> Result<()> {
-    let Disk { fsync_p50_us, fsync_p99_us, file_system, .. } = disk;
+pub fn environment(disk: &FsyncLatency, host: &HostInfo) -> Result<()> {
+    let FsyncLatency { fsync_p50_us, fsync_p99_us, file_system, .. } = disk;
     output::line(format_args!(
         "disk: {file_system}, a small append is durable after {fsync_p50_us} us (p50), {fsync_p99_us} us (p99)"
     ))?;
-    output::line(format_args!("machine: {}", machine.words()))
+    output::line(format_args!("machine: {}", host.describe()))
 }

@@ -4,23 +4,23 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// A port on which nobody listens: port 1 needs privileges that nobody uses.
-const NOBODY: &str = "127.0.0.1:1";
+const CLOSED_ENDPOINT: &str = "127.0.0.1:1";
 
 /// Runs it, checks the exit code and that stderr holds each of these.
-fn refused(arguments: &[&str], code: i32, words: &[&str]) {
+fn assert_fails(arguments: &[&str], code: i32, expected: &[&str]) {
     let mut command = Command::new(crate::LAB);
     let command = command.arg("bench").args(arguments).env_remove("FLOTILLA_ENDPOINTS").stdin(Stdio::null());
     let output = command.current_dir(std::env::temp_dir()).output().expect("the binary runs");
-    let said = String::from_utf8(output.stderr).expect("what flotilla says is UTF-8");
-    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {said}");
-    for word in words {
-        assert!(said.contains(word), "{arguments:?} does not say {word:?} but: {said}");
+    let stderr = String::from_utf8(output.stderr).expect("what flotilla says is UTF-8");
+    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {stderr}");
+    for fragment in expected {
+        assert!(stderr.contains(fragment), "{arguments:?} does not say {fragment:?} but: {stderr}");
     }
 }
 
 #[test]
-fn misuse_names_the_thing_the_limit_and_the_next_step() {
-    let wrong: [(&[&str], &[&str]); 13] = [
+fn usage_errors_name_flag_and_valid_range() {
+    let invalid: [(&[&str], &[&str]); 13] = [
         (&["--op", "swim"], &["\"swim\"", "put, get, append, mixed or scan"]),
         (&["--target", "flotila"], &["\"flotila\"", "flotilla, etcd or redis"]),
         (&["--target", "etcd", "--op", "append"], &["etcd has no append", "--op put"]),
@@ -35,34 +35,38 @@ fn misuse_names_the_thing_the_limit_and_the_next_step() {
         (&["--duration", "soon"], &["10s, 500ms or 2m"]),
         (&["move", "--moves", "0"], &["--moves", "from 1 to 10000"]),
     ];
-    for (arguments, words) in wrong {
-        refused(arguments, 2, words);
+    for (arguments, expected) in invalid {
+        assert_fails(arguments, 2, expected);
     }
-    refused(&["matrix", "--target", "redis", "--ops", "scan"], 2, &["scan"]);
-    refused(&["--disk", "/no/such/folder"], 1, &["/no/such/folder"]);
+    assert_fails(&["matrix", "--target", "redis", "--ops", "scan"], 2, &["scan"]);
+    assert_fails(&["--disk", "/no/such/folder"], 1, &["/no/such/folder"]);
 }
 
 #[test]
-fn a_page_without_a_place_for_figures_is_refused_before_anything_is_measured() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let page = folder.path().join("Page.md");
+fn page_without_markers_is_rejected_before_measuring() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let page = dir.path().join("Page.md");
     std::fs::write(&page, "# A page\n").expect("it can be written");
     let page = page.to_str().expect("a path that is UTF-8");
-    refused(&["matrix", "--page", page, "--endpoints", NOBODY], 2, &[page, "wiki/Performance.md"]);
+    assert_fails(
+        &["matrix", "--page", page, "--endpoints", CLOSED_ENDPOINT],
+        2,
+        &[page, "wiki/Performance.md"],
+    );
 }
 
 #[test]
-fn nobody_there_is_exit_code_3_within_the_deadline() {
+fn unreachable_target_exits_with_3_within_timeout() {
     let commands: [&[&str]; 4] = [
-        &["--endpoints", NOBODY],
-        &["--target", "etcd", "--etcd", NOBODY],
-        &["--target", "redis", "--redis", NOBODY],
-        &["move", "--endpoints", NOBODY],
+        &["--endpoints", CLOSED_ENDPOINT],
+        &["--target", "etcd", "--etcd", CLOSED_ENDPOINT],
+        &["--target", "redis", "--redis", CLOSED_ENDPOINT],
+        &["move", "--endpoints", CLOSED_ENDPOINT],
     ];
     for command in commands {
         let started = Instant::now();
         let arguments = [command, &["--timeout", "500ms"]].concat();
-        refused(&arguments, 3, &["cannot connect", NOBODY]);
+        assert_fails(&arguments, 3, &["cannot connect", CLOSED_ENDPOINT]);
         assert!(started.elapsed() < Duration::from_secs(5), "{command:?} took {:?}", started.elapsed());
     }
 }

@@ -28,7 +28,7 @@ fn every_command_has_help() {
 }
 
 #[test]
-fn a_missing_node_binary_is_a_usage_error() {
+fn missing_node_binary_is_a_usage_error() {
     let output = Command::new(LAB)
         .args(["chaos", "--binary", "/nonexistent/flotilla"])
         .output()

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_cloud_migration::store::ClusterGroup;
-use flotilla_cloud_migration::{Cluster, File, JobStore, Part, Record};
+use flotilla_cloud_migration::{ClusterInfo, DumpFile, Job, JobStore, UploadedPart};
 use flotilla_types::EngineError;
 
 use super::GROUPS;
@@ -13,15 +13,15 @@ use super::GROUPS;
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct MemJobStore {
     /// Every migration, by id.
-    pub records: BTreeMap<u64, Record>,
+    pub jobs: BTreeMap<u64, Job>,
     /// Their files.
-    pub files: BTreeMap<(u64, u32), File>,
+    pub files: BTreeMap<(u64, u32), DumpFile>,
     /// The latest id.
-    pub migrations: u64,
+    pub last_job_id: u64,
     /// The latest freeze.
-    pub freezes: u64,
+    pub last_freeze_id: u64,
     /// Nodes with a replica of the first group; the other one has one.
-    pub readers: u64,
+    pub first_group_replicas: u64,
 }
 
 /// The gid of a group.
@@ -30,81 +30,81 @@ pub fn gid(group: usize) -> u64 {
 }
 
 /// The group of a gid.
-pub fn group_of(gid: u64) -> usize {
+pub fn group_index_of(gid: u64) -> usize {
     usize::try_from(gid).unwrap_or(0) - 1
 }
 
 impl MemJobStore {
     /// The file of a group; none: it is not planned.
-    pub fn file_of(&self, job: u64, group: usize) -> Option<&File> {
-        let mut files = self.files.range((job, 0)..(job + 1, 0)).map(|(_, file)| file);
+    pub fn file_of(&self, job_id: u64, group: usize) -> Option<&DumpFile> {
+        let mut files = self.files.range((job_id, 0)..(job_id + 1, 0)).map(|(_, file)| file);
         files.find(|file| file.gid == gid(group))
     }
 
     /// The write counter that a group's file holds; none: it is not made.
-    pub fn dumped(&self, job: u64, group: usize) -> Option<u8> {
-        let dumped = self.file_of(job, group)?.dumped.as_ref()?;
+    pub fn dumped_counter(&self, job_id: u64, group: usize) -> Option<u8> {
+        let dumped = self.file_of(job_id, group)?.meta.as_ref()?;
         u8::try_from(dumped.rows).ok()
     }
 
     /// Forgets what is for people only, and what counts changes: nothing is judged by it.
-    pub(super) fn forget_stories(&mut self) {
-        for record in self.records.values_mut() {
-            record.timeline.clear();
-            record.detail.clear();
-            record.revision = 0;
+    pub(super) fn clear_informational_fields(&mut self) {
+        for job in self.jobs.values_mut() {
+            job.timeline.clear();
+            job.detail.clear();
+            job.revision = 0;
         }
     }
 }
 
 impl JobStore for MemJobStore {
-    fn records(&self) -> &BTreeMap<u64, Record> {
-        &self.records
+    fn jobs(&self) -> &BTreeMap<u64, Job> {
+        &self.jobs
     }
 
-    fn put_record(&mut self, record: Record) {
-        self.records.insert(record.id, record);
+    fn put_job(&mut self, job: Job) {
+        self.jobs.insert(job.id, job);
     }
 
-    fn remove(&mut self, id: u64) {
-        self.records.remove(&id);
-        self.files.retain(|(job, _), _| *job != id);
+    fn remove_job(&mut self, id: u64) {
+        self.jobs.remove(&id);
+        self.files.retain(|(job_id, _), _| *job_id != id);
     }
 
-    fn file(&self, id: u64, index: u32) -> Result<Option<File>, EngineError> {
+    fn file(&self, id: u64, index: u32) -> Result<Option<DumpFile>, EngineError> {
         Ok(self.files.get(&(id, index)).cloned())
     }
 
-    fn put_file(&mut self, id: u64, file: File) {
+    fn put_file(&mut self, id: u64, file: DumpFile) {
         self.files.insert((id, file.index), file);
     }
 
     // Files go in one piece here.
-    fn part(&self, _: u64, _: u32, _: u32) -> Result<Option<Part>, EngineError> {
+    fn part(&self, _: u64, _: u32, _: u32) -> Result<Option<UploadedPart>, EngineError> {
         Ok(None)
     }
 
-    fn put_part(&mut self, _: u64, _: u32, _: Part) {}
+    fn put_part(&mut self, _: u64, _: u32, _: UploadedPart) {}
 
     fn remove_parts(&mut self, _: u64, _: u32) -> Result<(), EngineError> {
         Ok(())
     }
 
-    fn new_id(&mut self) -> u64 {
-        self.migrations += 1;
-        self.migrations
+    fn next_job_id(&mut self) -> u64 {
+        self.last_job_id += 1;
+        self.last_job_id
     }
 
-    fn new_freeze(&mut self) -> u64 {
-        self.freezes += 1;
-        self.freezes
+    fn next_freeze_id(&mut self) -> u64 {
+        self.last_freeze_id += 1;
+        self.last_freeze_id
     }
 
-    fn cluster(&self) -> Cluster {
+    fn cluster(&self) -> ClusterInfo {
         // One group with several nodes is enough, and two are many more worlds.
-        let nodes = |group| if group == 0 { (1..=self.readers).collect() } else { vec![1] };
+        let nodes = |group| if group == 0 { (1..=self.first_group_replicas).collect() } else { vec![1] };
         let group = |group| ClusterGroup { gid: gid(group), incarnation: 1, nodes: nodes(group) };
-        Cluster {
+        ClusterInfo {
             id: "c".to_owned(),
             shards: GROUPS as u32,
             config: 1,

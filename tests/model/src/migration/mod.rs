@@ -21,31 +21,31 @@
 //! `flotilla_cloud_migration::work` says. Modelled are the groups, the nodes' pins, the network and the store.
 //!
 //! * [`job_store`]: the in-memory store that the real machine writes to.
-//! * [`order`]: the commands, and how they are judged, whole or with a guard taken out.
+//! * [`command`]: the commands, and how they are judged, whole or with a guard taken out.
 //! * [`group`]: a group's writes, freezes and thaws.
 //! * [`senders`]: what the owner and the nodes send in a given world.
-//! * [`world`]: everything at one moment; [`network`]: which steps are possible; all that was ever sent may arrive late,
+//! * [`state`]: everything at one moment; [`network`]: which steps are possible; all that was ever sent may arrive late,
 //!   twice, or never.
 //! * [`properties`], [`mutation`]: what must hold, and the guards that can be taken out.
 //!
-//! Invariant of the model itself: every step raises [`World::progress`], so no run goes on for ever.
+//! Invariant of the model itself: every step raises [`ModelState::progress`], so no run goes on for ever.
 //!
 //! An owner that was replaced is what it has sent: whatever it could still do is under way already. Its memory plays no part.
 //!
 //! Absent: restores, files smaller than a group, parts and ETags, paused moves, records that are forgotten, seconds.
 
+pub mod command;
 pub mod group;
 pub mod job_store;
 pub mod mutation;
 pub mod network;
-pub mod order;
 pub mod properties;
 pub mod senders;
-pub mod world;
+pub mod state;
 
-pub use mutation::Mutation;
-pub use network::Step;
-pub use world::World;
+pub use mutation::MigrationMutation;
+pub use network::MigrationStep;
+pub use state::ModelState;
 
 use flotilla_cloud_migration::FreezeUntil;
 
@@ -54,7 +54,7 @@ pub const GROUPS: usize = 2;
 
 /// One bounded world to explore, whole or with guards taken out.
 #[derive(Clone, Debug)]
-pub struct Migration {
+pub struct MigrationModel {
     /// How many migrations are asked for; who asks, asks at any moment.
     pub jobs: u64,
     /// How often each may be claimed. Until the last claim owners crash, and leases expire, at any moment.
@@ -62,21 +62,21 @@ pub struct Migration {
     /// Writes of clients to each group.
     pub writes: u8,
     /// Whether somebody may cancel, at any moment.
-    pub cancels: bool,
+    pub allow_cancel: bool,
     /// Whether an owner may give up, at any moment.
-    pub fails: bool,
+    pub allow_failure: bool,
     /// Whether a group's freeze may lapse by itself, at any moment.
-    pub lapses: bool,
+    pub allow_lease_expiry: bool,
     /// Nodes with a replica of the first group. With more than one, what one has pinned of it may be lost, once.
-    pub readers: u64,
+    pub first_group_replicas: u64,
     /// When the freeze ends.
-    pub until: FreezeUntil,
+    pub freeze_until: FreezeUntil,
     /// The guards taken out.
-    pub mutations: Vec<Mutation>,
+    pub mutations: Vec<MigrationMutation>,
 }
 
-impl Migration {
-    pub(super) fn has_mutation(&self, mutation: Mutation) -> bool {
+impl MigrationModel {
+    pub(super) fn has_mutation(&self, mutation: MigrationMutation) -> bool {
         self.mutations.contains(&mutation)
     }
 }

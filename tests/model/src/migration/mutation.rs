@@ -3,37 +3,37 @@
 
 /// A mistake that an implementation could make.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Mutation {
+pub enum MigrationMutation {
     /// An error, a cancellation or a step overwrites a terminal state.
     TerminalOverwritten,
     /// A write is checked against the freeze where it enters, not where it is applied.
-    FreezeAtTheEdge,
+    FreezeCheckedAtAdmission,
     /// A step of the record does not compare the state it starts from.
     StateNotCompared,
     /// A thaw leaves no mark, so that a late Freeze of the same job sticks.
-    FreezeWithoutMark,
+    ThawNotRecorded,
     /// A thaw ends whatever freeze there is.
     ThawEndsAll,
     /// The epoch of an owner's command is not compared.
     EpochNotCompared,
     /// A node pins a group as it is, whether or not its freeze still stands.
-    PinUnchecked,
+    CheckpointUnchecked,
     /// A group's file is made from the group as it is then, not as it was pinned.
-    DumpsLate,
+    DumpReadsLiveState,
     /// The dump begins before every group has acknowledged its freeze.
     BarrierNotAwaited,
     /// The upload begins, and the migration is done, before the freeze was proven.
-    ProofNotAwaited,
+    FreezeNotVerified,
     /// A job that fails leaves no thaws behind.
     ErrorForgetsThaw,
     /// A cancelled job leaves no thaws behind.
     CancelForgetsThaw,
     /// A thaw is ticked off when it is sent, not when the group has answered.
-    ThawTickedOffEarly,
+    ThawCompletedWithoutAck,
     /// A manifest stays when the objects that it names are deleted.
-    ManifestStays,
+    ManifestNotDeleted,
     /// Only a living job can be claimed, so nobody goes on with a dead owner's compensations.
-    TerminalIsNotClaimed,
+    TerminalJobNotClaimed,
     /// A migration begins while another one is not over.
-    TwoAtOnce,
+    ConcurrentJobs,
 }

@@ -1,18 +1,18 @@
 //! Which steps are possible, and the model's face to stateright.
 
-use flotilla_cloud_migration::Record;
+use flotilla_cloud_migration::Job;
 use stateright::{Model, Property};
 
-use super::group::bit;
-use super::mutation::Mutation;
-use super::order::{Order, What, can_still_act};
+use super::command::{JobCommand, JobCommandKind, can_still_apply};
+use super::group::id_bit;
+use super::mutation::MigrationMutation;
 use super::properties;
-use super::world::{Message, Pin, World};
-use super::{GROUPS, Migration};
+use super::state::{Checkpoint, Message, ModelState};
+use super::{GROUPS, MigrationModel};
 
 /// One step.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Step {
+pub enum MigrationStep {
     /// Somebody asks for a migration.
     Start,
     /// Somebody cancels one.
@@ -22,64 +22,69 @@ pub enum Step {
     /// Its owner crashes.
     Crash(u64),
     /// A client's write enters at a group.
-    EnterWrite(usize),
+    AdmitWrite(usize),
     /// A write is applied, or refused, by a group.
     ApplyWrite(usize),
     /// A group's freeze lapses by itself.
-    Lapse(usize, u64),
+    ExpireFreeze(usize, u64),
     /// A node pins a group for a migration.
-    TakePin(u64, usize, u64),
+    TakeCheckpoint(u64, usize, u64),
     /// A node loses what it had pinned.
-    LosePin(u64, usize, u64),
+    LoseCheckpoint(u64, usize, u64),
     /// A message arrives.
     Deliver(Message),
 }
 
-impl Model for Migration {
-    type State = World;
-    type Action = Step;
+impl Model for MigrationModel {
+    type State = ModelState;
+    type Action = MigrationStep;
 
-    fn init_states(&self) -> Vec<World> {
-        vec![World::first(self)]
+    fn init_states(&self) -> Vec<ModelState> {
+        vec![ModelState::initial(self)]
     }
 
-    fn actions(&self, world: &World, steps: &mut Vec<Step>) {
+    fn actions(&self, state: &ModelState, steps: &mut Vec<MigrationStep>) {
         for group in 0..GROUPS {
-            steps.extend([Step::EnterWrite(group), Step::ApplyWrite(group)]);
-            if self.lapses {
-                steps.extend((1..=world.job_store.freezes).map(|freeze| Step::Lapse(group, freeze)));
+            steps.extend([MigrationStep::AdmitWrite(group), MigrationStep::ApplyWrite(group)]);
+            if self.allow_lease_expiry {
+                steps.extend(
+                    (1..=state.job_store.last_freeze_id)
+                        .map(|freeze| MigrationStep::ExpireFreeze(group, freeze)),
+                );
             }
         }
-        if world.job_store.migrations < self.jobs {
-            steps.push(Step::Start);
+        if state.job_store.last_job_id < self.jobs {
+            steps.push(MigrationStep::Start);
         }
-        for (id, record) in &world.job_store.records {
-            self.of_job(*id, record, world, steps);
+        for (id, job) in &state.job_store.jobs {
+            self.push_job_steps(*id, job, state, steps);
         }
-        steps.extend(world.sent.iter().copied().map(Step::Deliver));
+        steps.extend(state.in_flight.iter().copied().map(MigrationStep::Deliver));
     }
 
-    fn next_state(&self, last: &World, step: Step) -> Option<World> {
-        let mut next = self.take(last, &step)?;
-        next.note(last);
-        let offers = self.offers(&next);
-        next.sent.extend(offers);
+    fn next_state(&self, last: &ModelState, step: MigrationStep) -> Option<ModelState> {
+        let mut next = self.apply_step(last, &step)?;
+        next.update_oracle(last);
+        let outgoing = self.outgoing_messages(&next);
+        next.in_flight.extend(outgoing);
         if self.mutations.is_empty() {
-            let World { job_store, groups, manifests, tidied, .. } = &next;
-            let acts = |message: &Message| match *message {
-                Message::Order(order) => job_store
-                    .records
-                    .get(&order.job)
-                    .is_some_and(|record| can_still_act(record, job_store, order)),
-                Message::Freeze(group, freeze) => groups[group].mark < freeze,
-                Message::Thaw(group, freeze) => groups[group].mark < freeze || groups[group].holds(freeze),
-                Message::Manifest(job, _) => {
-                    !manifests.contains_key(&job)
-                        && job_store.records.get(&job).is_some_and(|record| !record.state().is_terminal())
+            let ModelState { job_store, groups, manifests, cleaned_up, .. } = &next;
+            let has_effect = |message: &Message| match *message {
+                Message::Command(command) => job_store
+                    .jobs
+                    .get(&command.job_id)
+                    .is_some_and(|job| can_still_apply(job, job_store, command)),
+                Message::Freeze(group, freeze) => groups[group].thawed_up_to < freeze,
+                Message::Thaw(group, freeze) => {
+                    groups[group].thawed_up_to < freeze || groups[group].has_freeze(freeze)
                 }
-                Message::Tidy(job) => !tidied.contains(&job),
+                Message::Manifest(job_id, _) => {
+                    !manifests.contains_key(&job_id)
+                        && job_store.jobs.get(&job_id).is_some_and(|job| !job.state().is_terminal())
+                }
+                Message::CleanUp(job_id) => !cleaned_up.contains(&job_id),
             };
-            next.sent = next.sent.iter().filter(|message| acts(message)).copied().collect();
+            next.in_flight = next.in_flight.iter().filter(|message| has_effect(message)).copied().collect();
             assert!(next.progress() > last.progress(), "a cycle: {step:?}\n{last:#?}\n{next:#?}");
         }
         Some(next)
@@ -90,120 +95,136 @@ impl Model for Migration {
     }
 }
 
-impl Migration {
-    fn of_job(&self, id: u64, record: &Record, world: &World, steps: &mut Vec<Step>) {
-        if self.cancels && (!record.state().is_terminal() || self.has_mutation(Mutation::TerminalOverwritten))
+impl MigrationModel {
+    fn push_job_steps(&self, id: u64, job: &Job, state: &ModelState, steps: &mut Vec<MigrationStep>) {
+        if self.allow_cancel
+            && (!job.state().is_terminal() || self.has_mutation(MigrationMutation::TerminalOverwritten))
         {
-            steps.push(Step::Cancel(id));
+            steps.push(MigrationStep::Cancel(id));
         }
-        steps.extend([Step::Claim(id), Step::Crash(id)]);
-        for (group, node) in (0..GROUPS).flat_map(|group| (1..=self.readers).map(move |node| (group, node))) {
-            match world.pin(id, group, node) {
-                Some(Pin { counter: Some(_), lost: false }) if self.readers > 1 && group == 0 => {
-                    steps.push(Step::LosePin(id, group, node));
+        steps.extend([MigrationStep::Claim(id), MigrationStep::Crash(id)]);
+        for (group, node) in
+            (0..GROUPS).flat_map(|group| (1..=self.first_group_replicas).map(move |node| (group, node)))
+        {
+            match state.checkpoint(id, group, node) {
+                Some(Checkpoint { counter: Some(_), lost: false })
+                    if self.first_group_replicas > 1 && group == 0 =>
+                {
+                    steps.push(MigrationStep::LoseCheckpoint(id, group, node));
                 }
-                Some(Pin { counter: Some(_), .. }) => {}
-                _ => steps.push(Step::TakePin(id, group, node)),
+                Some(Checkpoint { counter: Some(_), .. }) => {}
+                _ => steps.push(MigrationStep::TakeCheckpoint(id, group, node)),
             }
         }
     }
 
     /// The step's effect on what it touches; none if it has none.
-    fn take(&self, last: &World, step: &Step) -> Option<World> {
-        if let Step::Deliver(message) = *step {
+    fn apply_step(&self, last: &ModelState, step: &MigrationStep) -> Option<ModelState> {
+        if let MigrationStep::Deliver(message) = *step {
             return self.deliver(last, message);
         }
-        let order = |job, what| Order { job, epoch: 0, what };
+        let command = |job_id, kind| JobCommand { job_id, epoch: 0, kind };
         let mut next = last.clone();
         match *step {
-            Step::Start => next.job_store = self.judge(&last.job_store, order(0, What::Create))?.into(),
-            Step::Cancel(job) => {
-                next.job_store = self.judge(&last.job_store, order(job, What::Cancel))?.into()
+            MigrationStep::Start => {
+                next.job_store =
+                    self.apply_command(&last.job_store, command(0, JobCommandKind::Create))?.into()
             }
-            Step::Claim(job) => {
-                (last.job_store.records.get(&job)?.epoch() < self.epochs).then_some(())?;
-                next.job_store = self.judge(&last.job_store, order(job, What::Claim))?.into();
-                next.crashed.remove(&job);
+            MigrationStep::Cancel(job_id) => {
+                next.job_store =
+                    self.apply_command(&last.job_store, command(job_id, JobCommandKind::Cancel))?.into()
             }
-            Step::Crash(job) => {
+            MigrationStep::Claim(job_id) => {
+                (last.job_store.jobs.get(&job_id)?.epoch() < self.epochs).then_some(())?;
+                next.job_store =
+                    self.apply_command(&last.job_store, command(job_id, JobCommandKind::Claim))?.into();
+                next.crashed.remove(&job_id);
+            }
+            MigrationStep::Crash(job_id) => {
                 // The last owner of the bounds lives on, so that somebody finishes.
-                let epoch = last.job_store.records.get(&job)?.epoch();
-                ((1..self.epochs).contains(&epoch) && next.crashed.insert(job)).then_some(())?;
+                let epoch = last.job_store.jobs.get(&job_id)?.epoch();
+                ((1..self.epochs).contains(&epoch) && next.crashed.insert(job_id)).then_some(())?;
             }
-            Step::EnterWrite(group) => next.groups[group] = self.enter_write(&last.groups[group])?,
-            Step::ApplyWrite(group) => next.groups[group] = self.apply_write(&last.groups[group])?,
-            Step::Lapse(group, freeze) => {
-                last.groups[group].holds(freeze).then_some(())?;
-                return self.thawed(last, group, freeze);
+            MigrationStep::AdmitWrite(group) => next.groups[group] = self.admit_write(&last.groups[group])?,
+            MigrationStep::ApplyWrite(group) => next.groups[group] = self.apply_write(&last.groups[group])?,
+            MigrationStep::ExpireFreeze(group, freeze) => {
+                last.groups[group].has_freeze(freeze).then_some(())?;
+                return self.deliver_thaw(last, group, freeze);
             }
-            Step::TakePin(job, group, node) => {
-                let record = last.job_store.records.get(&job)?;
-                self.may_pin(last, record, group, node).then_some(())?;
-                next.take_pin(record, group, node);
+            MigrationStep::TakeCheckpoint(job_id, group, node) => {
+                let job = last.job_store.jobs.get(&job_id)?;
+                self.can_checkpoint(last, job, group, node).then_some(())?;
+                next.take_checkpoint(job, group, node);
             }
-            Step::LosePin(job, group, node) => {
-                next.pins.insert((job, group, node), Pin { counter: None, lost: true });
+            MigrationStep::LoseCheckpoint(job_id, group, node) => {
+                next.checkpoints.insert((job_id, group, node), Checkpoint { counter: None, lost: true });
             }
-            Step::Deliver(_) => return None,
+            MigrationStep::Deliver(_) => return None,
         }
         Some(next)
     }
 
-    fn deliver(&self, last: &World, message: Message) -> Option<World> {
-        if let Message::Order(order) = message {
-            let epoch = last.job_store.records.get(&order.job)?.epoch();
-            let mut next = World { job_store: self.judge(&last.job_store, order)?.into(), ..last.clone() };
-            next.witness.stale_write |= order.what.is_owners() && order.epoch != epoch;
+    fn deliver(&self, last: &ModelState, message: Message) -> Option<ModelState> {
+        if let Message::Command(command) = message {
+            let epoch = last.job_store.jobs.get(&command.job_id)?.epoch();
+            let mut next = ModelState {
+                job_store: self.apply_command(&last.job_store, command)?.into(),
+                ..last.clone()
+            };
+            next.oracle.stale_write |= command.kind.is_from_owner() && command.epoch != epoch;
             return Some(next);
         }
         let mut next = last.clone();
         match message {
-            Message::Order(_) => return None,
+            Message::Command(_) => return None,
             Message::Freeze(group, freeze) => {
                 next.groups[group] = self.freeze(&last.groups[group], freeze)?;
             }
-            Message::Thaw(group, freeze) => return self.thawed(last, group, freeze),
-            Message::Tidy(job) => {
-                next.tidied.insert(job).then_some(())?;
-                if !self.has_mutation(Mutation::ManifestStays) {
-                    next.manifests.remove(&job);
+            Message::Thaw(group, freeze) => return self.deliver_thaw(last, group, freeze),
+            Message::CleanUp(job_id) => {
+                next.cleaned_up.insert(job_id).then_some(())?;
+                if !self.has_mutation(MigrationMutation::ManifestNotDeleted) {
+                    next.manifests.remove(&job_id);
                 }
             }
-            Message::Manifest(job, counters) => {
-                (!last.job_store.records.get(&job)?.state().is_terminal()).then_some(())?;
-                next.manifests.insert(job, counters).is_none().then_some(())?;
+            Message::Manifest(job_id, counters) => {
+                (!last.job_store.jobs.get(&job_id)?.state().is_terminal()).then_some(())?;
+                next.manifests.insert(job_id, counters).is_none().then_some(())?;
             }
         }
         Some(next)
     }
 
-    fn thawed(&self, last: &World, group: usize, freeze: u64) -> Option<World> {
+    fn deliver_thaw(&self, last: &ModelState, group: usize, freeze: u64) -> Option<ModelState> {
         let mut next = last.clone();
         next.groups[group] = self.thaw(&last.groups[group], freeze)?;
-        next.witness.thawed[group] |= bit(freeze);
-        next.witness.foreign_thaw |= last.groups[group].held & !next.groups[group].held & !bit(freeze) != 0;
+        next.oracle.thawed[group] |= id_bit(freeze);
+        next.oracle.foreign_thaw |=
+            last.groups[group].active_freezes & !next.groups[group].active_freezes & !id_bit(freeze) != 0;
         Some(next)
     }
 
     /// Whether the step is taken, in the end, by somebody who goes on trying: a message that a living owner or a node would
     /// send again, a pin, a claim of what nobody owns, the end of a dead owner's lease.
-    fn is_retried(&self, world: &World, step: &Step, offers: &[Message]) -> bool {
+    fn is_retried(&self, state: &ModelState, step: &MigrationStep, outgoing: &[Message]) -> bool {
         match *step {
-            Step::Claim(_) | Step::TakePin(..) => true,
-            Step::Deliver(Message::Order(Order { job, what: What::Release, .. })) => {
-                world.crashed.contains(&job)
-            }
-            Step::Deliver(message) => offers.contains(&message),
+            MigrationStep::Claim(_) | MigrationStep::TakeCheckpoint(..) => true,
+            MigrationStep::Deliver(Message::Command(JobCommand {
+                job_id,
+                kind: JobCommandKind::Release,
+                ..
+            })) => state.crashed.contains(&job_id),
+            MigrationStep::Deliver(message) => outgoing.contains(&message),
             _ => false,
         }
     }
 
     /// Whether something goes on.
-    pub(super) fn can_go_on(&self, world: &World) -> bool {
-        let offers = self.offers(world);
+    pub(super) fn can_make_progress(&self, state: &ModelState) -> bool {
+        let outgoing = self.outgoing_messages(state);
         let mut steps = Vec::new();
-        self.actions(world, &mut steps);
-        let mut retried = steps.into_iter().filter(|step| self.is_retried(world, step, &offers));
-        retried.any(|step| self.take(world, &step).is_some())
+        self.actions(state, &mut steps);
+        let mut retried = steps.into_iter().filter(|step| self.is_retried(state, step, &outgoing));
+        retried.any(|step| self.apply_step(state, &step).is_some())
     }
 }

@@ -1,163 +1,212 @@
 //! What the owner and the nodes send in a given world. They keep nothing in memory that the next one could not find in
 //! the record, the groups and the store; a node's pins apart, which are in the world.
 
-use flotilla_cloud_migration::work::{self, Task};
-use flotilla_cloud_migration::{FreezeUntil, Group as Carried, Record, State, Undo};
+use flotilla_cloud_migration::tasks::{self, OwnerTask};
+use flotilla_cloud_migration::{CompensationKind, FreezeUntil, Job, JobGroup as Carried, JobState};
 
-use super::Migration;
-use super::group::Group;
-use super::job_store::{gid, group_of};
-use super::mutation::Mutation;
-use super::order::{Order, What};
-use super::world::{Message, World};
+use super::MigrationModel;
+use super::command::{JobCommand, JobCommandKind};
+use super::group::GroupState;
+use super::job_store::{gid, group_index_of};
+use super::mutation::MigrationMutation;
+use super::state::{Message, ModelState};
 
-impl Migration {
+impl MigrationModel {
     /// Everything that is sent now, by the living owners and the nodes. (What may be sent is sent: a message that must not
     /// arrive yet is one that is late.)
-    pub(super) fn offers(&self, world: &World) -> Vec<Message> {
+    pub(super) fn outgoing_messages(&self, state: &ModelState) -> Vec<Message> {
         let mut messages = Vec::new();
-        for record in world.job_store.records.values() {
-            if record.epoch() > 0 && !world.crashed.contains(&record.id) {
-                self.of_owner(world, record, &mut messages);
+        for job in state.job_store.jobs.values() {
+            if job.epoch() > 0 && !state.crashed.contains(&job.id) {
+                self.push_owner_messages(state, job, &mut messages);
             }
-            self.of_nodes(world, record, &mut messages);
+            self.push_node_messages(state, job, &mut messages);
         }
         messages
     }
 
-    fn of_owner(&self, world: &World, record: &Record, messages: &mut Vec<Message>) {
-        let order = |what| Message::Order(Order { job: record.id, epoch: record.epoch(), what });
-        for task in self.tasks(record) {
+    fn push_owner_messages(&self, state: &ModelState, job: &Job, messages: &mut Vec<Message>) {
+        let command = |kind| Message::Command(JobCommand { job_id: job.id, epoch: job.epoch(), kind });
+        for task in self.tasks(job) {
             match task {
-                Task::Begin => messages.push(order(What::Advance(State::Setup))),
-                Task::Pin => messages.push(order(What::Pin)),
-                Task::Freeze(gid) => {
-                    let (at, freeze) = (group_of(gid), freeze_of(record));
-                    messages.push(Message::Freeze(at, freeze));
-                    let proof = world.groups[at].proof(freeze);
-                    messages.extend(proof.map(|counter| order(What::Frozen(at, counter))));
+                OwnerTask::Start => messages.push(command(JobCommandKind::Advance(JobState::Setup))),
+                OwnerTask::PinConfig => messages.push(command(JobCommandKind::PinConfig)),
+                OwnerTask::Freeze(gid) => {
+                    let (group_index, freeze) = (group_index_of(gid), freeze_id(job));
+                    messages.push(Message::Freeze(group_index, freeze));
+                    let frozen_counter = state.groups[group_index].frozen_counter(freeze);
+                    messages.extend(
+                        frozen_counter.map(|counter| command(JobCommandKind::Frozen(group_index, counter))),
+                    );
                     // It lapsed, or was thawed: it will never be, and the owner's patience ends.
-                    let never = proof.is_none() && world.groups[at].mark >= freeze;
-                    messages.extend(never.then(|| order(What::Fail)));
+                    let can_never_freeze =
+                        frozen_counter.is_none() && state.groups[group_index].thawed_up_to >= freeze;
+                    messages.extend(can_never_freeze.then(|| command(JobCommandKind::Fail)));
                 }
-                Task::Prove(gid) => {
-                    let at = group_of(gid);
-                    let whole = is_unbroken(record, &world.groups[at], at);
-                    messages.push(order(if whole { What::Proven(at) } else { What::Fail }));
+                OwnerTask::VerifyFreeze(gid) => {
+                    let group_index = group_index_of(gid);
+                    let is_intact = is_freeze_intact(job, &state.groups[group_index], group_index);
+                    messages.push(command(if is_intact {
+                        JobCommandKind::FreezeVerified(group_index)
+                    } else {
+                        JobCommandKind::Fail
+                    }));
                 }
-                Task::Assign(gid) => {
-                    let group = record.group(gid).cloned().unwrap_or_default();
-                    let assign = |node| order(What::Assign(group_of(gid), node, group.assignment));
+                OwnerTask::Assign(gid) => {
+                    let group = job.group(gid).cloned().unwrap_or_default();
+                    let assign =
+                        |node| command(JobCommandKind::Assign(group_index_of(gid), node, group.assignment));
                     messages.extend(group.readers().map(assign));
                 }
-                Task::Advance(state) => messages.push(order(What::Advance(state))),
-                Task::Finish => self.finish(world, record, messages),
-                Task::Undo(owed) => match owed.undo() {
-                    Undo::Thaw => self.thaw_group(world, record, group_of(owed.of), messages),
-                    Undo::Store if world.tidied.contains(&record.id) => messages.push(order(What::Tidied)),
-                    Undo::Store => messages.push(Message::Tidy(record.id)),
-                    Undo::Local => {}
+                OwnerTask::Advance(job_state) => messages.push(command(JobCommandKind::Advance(job_state))),
+                OwnerTask::Finish => self.push_finish_messages(state, job, messages),
+                OwnerTask::Compensate(compensation) => match compensation.undo() {
+                    CompensationKind::Thaw => {
+                        self.push_thaw_messages(state, job, group_index_of(compensation.id), messages)
+                    }
+                    CompensationKind::CleanStore if state.cleaned_up.contains(&job.id) => {
+                        messages.push(command(JobCommandKind::CleanedUp))
+                    }
+                    CompensationKind::CleanStore => messages.push(Message::CleanUp(job.id)),
+                    CompensationKind::CleanNode => {}
                 },
             }
         }
-        if self.fails && !record.state().is_terminal() {
-            messages.push(order(What::Fail));
+        if self.allow_failure && !job.state().is_terminal() {
+            messages.push(command(JobCommandKind::Fail));
         }
         // Anybody who has seen the lease stand still ends it. The last owner of the bounds holds on, so that somebody finishes.
-        if record.epoch() < self.epochs {
-            messages.push(order(What::Release));
+        if job.epoch() < self.epochs {
+            messages.push(command(JobCommandKind::Release));
         }
     }
 
     /// What the record calls for; a mistaken owner goes further.
-    fn tasks(&self, record: &Record) -> Vec<Task> {
-        let mut tasks = work::of_owner(record);
-        let totals = record.totals();
-        let planned = record.groups.iter().all(|group| group.planned_all);
-        match record.state() {
-            State::Setup if record.freeze.is_some() && self.has_mutation(Mutation::BarrierNotAwaited) => {
-                tasks.push(Task::Advance(State::Dump));
+    fn tasks(&self, job: &Job) -> Vec<OwnerTask> {
+        let mut tasks = tasks::owner_tasks(job);
+        let totals = job.totals();
+        let planned = job.groups.iter().all(|group| group.plan_complete);
+        match job.state() {
+            JobState::Setup
+                if job.freeze.is_some() && self.has_mutation(MigrationMutation::BarrierNotAwaited) =>
+            {
+                tasks.push(OwnerTask::Advance(JobState::Dump));
             }
-            State::Dump if planned && self.has_mutation(Mutation::ProofNotAwaited) => {
-                tasks.retain(|task| !matches!(task, Task::Prove(_)));
-                tasks.extend((totals.files_dumped == totals.files).then_some(Task::Advance(State::Upload)));
+            JobState::Dump if planned && self.has_mutation(MigrationMutation::FreezeNotVerified) => {
+                tasks.retain(|task| !matches!(task, OwnerTask::VerifyFreeze(_)));
+                tasks.extend(
+                    (totals.files_dumped == totals.files).then_some(OwnerTask::Advance(JobState::Upload)),
+                );
             }
             _ => {}
         }
         tasks
     }
 
-    fn finish(&self, world: &World, record: &Record, messages: &mut Vec<Message>) {
-        let files = [world.job_store.dumped(record.id, 0), world.job_store.dumped(record.id, 1)];
+    fn push_finish_messages(&self, state: &ModelState, job: &Job, messages: &mut Vec<Message>) {
+        let files = [state.job_store.dumped_counter(job.id, 0), state.job_store.dumped_counter(job.id, 1)];
         if let [Some(first), Some(second)] = files {
-            messages.push(Message::Manifest(record.id, [first, second]));
+            messages.push(Message::Manifest(job.id, [first, second]));
         }
-        if world.manifests.contains_key(&record.id) {
-            let what = What::Advance(State::Done);
-            messages.push(Message::Order(Order { job: record.id, epoch: record.epoch(), what }));
-        }
-    }
-
-    fn thaw_group(&self, world: &World, record: &Record, at: usize, messages: &mut Vec<Message>) {
-        let freeze = freeze_of(record);
-        messages.push(Message::Thaw(at, freeze));
-        let answered = world.groups[at].mark >= freeze && !world.groups[at].holds(freeze);
-        if answered || self.has_mutation(Mutation::ThawTickedOffEarly) {
-            messages.push(Message::Order(Order { job: record.id, epoch: 0, what: What::Thawed(at) }));
+        if state.manifests.contains_key(&job.id) {
+            let kind = JobCommandKind::Advance(JobState::Done);
+            messages.push(Message::Command(JobCommand { job_id: job.id, epoch: job.epoch(), kind }));
         }
     }
 
-    fn of_nodes(&self, world: &World, record: &Record, messages: &mut Vec<Message>) {
-        for node in 1..=self.readers {
-            for group in work::of_node(record, node) {
-                self.carry(world, record, group, messages);
+    fn push_thaw_messages(
+        &self,
+        state: &ModelState,
+        job: &Job,
+        group_index: usize,
+        messages: &mut Vec<Message>,
+    ) {
+        let freeze = freeze_id(job);
+        messages.push(Message::Thaw(group_index, freeze));
+        let acked =
+            state.groups[group_index].thawed_up_to >= freeze && !state.groups[group_index].has_freeze(freeze);
+        if acked || self.has_mutation(MigrationMutation::ThawCompletedWithoutAck) {
+            messages.push(Message::Command(JobCommand {
+                job_id: job.id,
+                epoch: 0,
+                kind: JobCommandKind::Thawed(group_index),
+            }));
+        }
+    }
+
+    fn push_node_messages(&self, state: &ModelState, job: &Job, messages: &mut Vec<Message>) {
+        for node in 1..=self.first_group_replicas {
+            for group in tasks::assigned_groups(job, node) {
+                self.push_worker_messages(state, job, group, messages);
             }
-            if work::may_discard(record) && record.owes(Undo::Local, node) {
-                let what = What::Discarded(node);
-                messages.push(Message::Order(Order { job: record.id, epoch: 0, what }));
+            if tasks::can_discard(job) && job.has_compensation(CompensationKind::CleanNode, node) {
+                let kind = JobCommandKind::Discarded(node);
+                messages.push(Message::Command(JobCommand { job_id: job.id, epoch: 0, kind }));
             }
         }
     }
 
     /// What the node that is assigned to a group says of it.
-    fn carry(&self, world: &World, record: &Record, group: &Carried, messages: &mut Vec<Message>) {
-        let at = group_of(group.gid);
-        let order = |what| Message::Order(Order { job: record.id, epoch: group.assignment.into(), what });
-        let pinned = world.pin(record.id, at, group.node).and_then(|pin| pin.counter);
-        let Some(pinned) = pinned else {
+    fn push_worker_messages(
+        &self,
+        state: &ModelState,
+        job: &Job,
+        group: &Carried,
+        messages: &mut Vec<Message>,
+    ) {
+        let group_index = group_index_of(group.gid);
+        let command =
+            |kind| Message::Command(JobCommand { job_id: job.id, epoch: group.assignment.into(), kind });
+        let checkpoint_counter =
+            state.checkpoint(job.id, group_index, group.node).and_then(|checkpoint| checkpoint.counter);
+        let Some(checkpoint_counter) = checkpoint_counter else {
             // It pins as soon as it can; once it cannot any more, it says so.
-            let over = !is_unbroken(record, &world.groups[at], at);
-            messages.extend(over.then(|| order(What::Broken(at))));
+            let is_broken = !is_freeze_intact(job, &state.groups[group_index], group_index);
+            messages.extend(is_broken.then(|| command(JobCommandKind::FreezeBroken(group_index))));
             return;
         };
-        messages.extend((self.until == FreezeUntil::Pinned).then(|| order(What::Pinned(at))));
-        messages.push(order(What::Planned(at)));
-        let Some(file) = world.job_store.file_of(record.id, at) else { return };
-        let counter = if self.has_mutation(Mutation::DumpsLate) { world.groups[at].counter } else { pinned };
-        messages.push(order(What::Dumped(file.index, counter)));
-        if record.state() == State::Upload {
-            messages.push(order(What::Sent(file.index)));
+        messages.extend(
+            (self.freeze_until == FreezeUntil::Pinned)
+                .then(|| command(JobCommandKind::Checkpointed(group_index))),
+        );
+        messages.push(command(JobCommandKind::Planned(group_index)));
+        let Some(file) = state.job_store.file_of(job.id, group_index) else { return };
+        let counter = if self.has_mutation(MigrationMutation::DumpReadsLiveState) {
+            state.groups[group_index].counter
+        } else {
+            checkpoint_counter
+        };
+        messages.push(command(JobCommandKind::Dumped(file.index, counter)));
+        if job.state() == JobState::Upload {
+            messages.push(command(JobCommandKind::Uploaded(file.index)));
         }
     }
 
     /// Whether this node may pin a group for a migration now: it is assigned to it, or every replica is to pin.
-    pub(super) fn may_pin(&self, world: &World, record: &Record, at: usize, node: u64) -> bool {
-        let group = record.group(gid(at)).cloned().unwrap_or_default();
-        let wanted = group.node == node || (self.until == FreezeUntil::Pinned && group.ack.is_some());
-        let unbroken =
-            is_unbroken(record, &world.groups[at], at) || self.has_mutation(Mutation::PinUnchecked);
-        wanted && group.nodes.contains(&node) && unbroken && !record.state().is_terminal()
+    pub(super) fn can_checkpoint(
+        &self,
+        state: &ModelState,
+        job: &Job,
+        group_index: usize,
+        node: u64,
+    ) -> bool {
+        let group = job.group(gid(group_index)).cloned().unwrap_or_default();
+        let is_required =
+            group.node == node || (self.freeze_until == FreezeUntil::Pinned && group.ack.is_some());
+        let is_intact = is_freeze_intact(job, &state.groups[group_index], group_index)
+            || self.has_mutation(MigrationMutation::CheckpointUnchecked);
+        is_required && group.nodes.contains(&node) && is_intact && !job.state().is_terminal()
     }
 }
 
 /// The freeze of a migration; 0: none yet.
-pub(super) fn freeze_of(record: &Record) -> u64 {
-    record.freeze.unwrap_or_default().id
+pub(super) fn freeze_id(job: &Job) -> u64 {
+    job.freeze.unwrap_or_default().id
 }
 
 /// Whether a group is in the freeze that it has acknowledged, at the same counter.
-pub(super) fn is_unbroken(record: &Record, group: &Group, at: usize) -> bool {
-    let ack = record.group(gid(at)).and_then(|group| group.ack);
-    let counter = ack.and_then(|ack| u8::try_from(ack.counters).ok());
-    counter.is_some() && group.proof(freeze_of(record)) == counter
+pub(super) fn is_freeze_intact(job: &Job, group: &GroupState, group_index: usize) -> bool {
+    let ack = job.group(gid(group_index)).and_then(|group| group.ack);
+    let counter = ack.and_then(|ack| u8::try_from(ack.write_counter_sum).ok());
+    counter.is_some() && group.frozen_counter(freeze_id(job)) == counter
 }

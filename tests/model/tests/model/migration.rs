@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use flotilla_cloud_migration::FreezeUntil;
-use flotilla_model::migration::{Migration, Mutation};
+use flotilla_model::migration::{MigrationModel, MigrationMutation};
 use stateright::{Checker, HasDiscoveries, Model};
 
 /// Explores everything within the bounds: no property is broken, and the fewest states expected were seen.
-fn holds(model: Migration, states_min: usize) {
+fn assert_holds(model: MigrationModel, states_min: usize) {
     let checker = model.checker().threads(2).spawn_bfs().join();
     println!("{} states, at most {} deep", checker.unique_state_count(), checker.max_depth());
     checker.assert_properties();
@@ -15,11 +15,11 @@ fn holds(model: Migration, states_min: usize) {
 }
 
 /// Explores with guards taken out until the property named is seen broken.
-fn catches(mutations: &[Mutation], property: &'static str, model: Migration) {
-    let broken = HasDiscoveries::AnyOf(BTreeSet::from([property]));
-    let model = Migration { mutations: mutations.to_vec(), ..model };
+fn assert_violates(mutations: &[MigrationMutation], property: &'static str, model: MigrationModel) {
+    let finish_condition = HasDiscoveries::AnyOf(BTreeSet::from([property]));
+    let model = MigrationModel { mutations: mutations.to_vec(), ..model };
     // Depth first: some breaches need a migration that goes all the way.
-    let checker = model.checker().finish_when(broken).spawn_dfs().join();
+    let checker = model.checker().finish_when(finish_condition).spawn_dfs().join();
     let path =
         checker.discovery(property).unwrap_or_else(|| panic!("{mutations:?} did not break \"{property}\""));
     println!("{mutations:?} breaks \"{property}\" ({} states)", checker.unique_state_count());
@@ -27,58 +27,62 @@ fn catches(mutations: &[Mutation], property: &'static str, model: Migration) {
 }
 
 /// Explores with a guard taken out behind which there is another one: nothing breaks.
-fn redundant_guard(mutation: Mutation, model: Migration) {
-    let checker = Migration { mutations: vec![mutation], ..model }.checker().threads(2).spawn_bfs().join();
+fn assert_guard_redundant(mutation: MigrationMutation, model: MigrationModel) {
+    let checker =
+        MigrationModel { mutations: vec![mutation], ..model }.checker().threads(2).spawn_bfs().join();
     println!("{mutation:?}: {} states", checker.unique_state_count());
     checker.assert_properties();
 }
 
 /// One job, one owner, nobody cancels, freezes last.
-fn undisturbed() -> Migration {
-    Migration {
+fn baseline() -> MigrationModel {
+    MigrationModel {
         jobs: 1,
         epochs: 1,
         writes: 0,
-        cancels: false,
-        fails: false,
-        lapses: false,
-        readers: 1,
-        until: FreezeUntil::Dumped,
+        allow_cancel: false,
+        allow_failure: false,
+        allow_lease_expiry: false,
+        first_group_replicas: 1,
+        freeze_until: FreezeUntil::Dumped,
         mutations: Vec::new(),
     }
 }
 
-mod worlds {
+mod scenarios {
     use super::*;
 
     #[test]
-    fn one_owner_and_busy_groups() {
-        holds(Migration { writes: 1, ..undisturbed() }, 3_700);
+    fn single_owner_with_writes_holds() {
+        assert_holds(MigrationModel { writes: 1, ..baseline() }, 3_700);
     }
 
     #[test]
-    fn cancelled_at_any_moment() {
-        holds(Migration { cancels: true, fails: true, ..undisturbed() }, 5_300);
+    fn cancel_or_failure_at_any_step_holds() {
+        assert_holds(MigrationModel { allow_cancel: true, allow_failure: true, ..baseline() }, 5_300);
     }
 
     #[test]
-    fn freezes_lapse() {
-        holds(Migration { lapses: true, ..undisturbed() }, 2_200);
+    fn freeze_lease_expiry_holds() {
+        assert_holds(MigrationModel { allow_lease_expiry: true, ..baseline() }, 2_200);
     }
 
     #[test]
-    fn thawed_once_pinned_and_pins_are_lost() {
-        holds(Migration { readers: 2, until: FreezeUntil::Pinned, ..undisturbed() }, 17_800);
+    fn early_thaw_with_lost_checkpoints_holds() {
+        assert_holds(
+            MigrationModel { first_group_replicas: 2, freeze_until: FreezeUntil::Pinned, ..baseline() },
+            17_800,
+        );
     }
 
     #[test]
-    fn owners_crash_and_are_replaced() {
-        holds(Migration { epochs: 2, cancels: true, ..undisturbed() }, 22_500);
+    fn owner_takeover_holds() {
+        assert_holds(MigrationModel { epochs: 2, allow_cancel: true, ..baseline() }, 22_500);
     }
 
     #[test]
-    fn one_after_the_other() {
-        holds(Migration { jobs: 2, ..undisturbed() }, 6_400);
+    fn two_sequential_jobs_hold() {
+        assert_holds(MigrationModel { jobs: 2, ..baseline() }, 6_400);
     }
 }
 
@@ -88,20 +92,31 @@ mod long {
 
     #[test]
     #[ignore = "long: run by make test-long"]
-    fn freezes_lapse_while_clients_write() {
-        holds(Migration { writes: 1, lapses: true, ..undisturbed() }, 55_000);
+    fn freeze_lease_expiry_with_writes_holds() {
+        assert_holds(MigrationModel { writes: 1, allow_lease_expiry: true, ..baseline() }, 55_000);
     }
 
     #[test]
     #[ignore = "long: run by make test-long"]
-    fn thawed_once_pinned_while_clients_write_and_freezes_lapse() {
-        holds(Migration { writes: 1, until: FreezeUntil::Pinned, lapses: true, ..undisturbed() }, 110_000);
+    fn early_thaw_with_writes_and_lease_expiry_holds() {
+        assert_holds(
+            MigrationModel {
+                writes: 1,
+                freeze_until: FreezeUntil::Pinned,
+                allow_lease_expiry: true,
+                ..baseline()
+            },
+            110_000,
+        );
     }
 
     #[test]
     #[ignore = "long: run by make test-long"]
-    fn everything_at_once() {
-        holds(Migration { epochs: 2, cancels: true, lapses: true, ..undisturbed() }, 38_000);
+    fn takeover_with_cancel_and_lease_expiry_holds() {
+        assert_holds(
+            MigrationModel { epochs: 2, allow_cancel: true, allow_lease_expiry: true, ..baseline() },
+            38_000,
+        );
     }
 }
 
@@ -110,108 +125,136 @@ mod mutations {
 
     use super::*;
 
-    fn replaced() -> Migration {
-        Migration { epochs: 2, ..undisturbed() }
+    fn with_takeover() -> MigrationModel {
+        MigrationModel { epochs: 2, ..baseline() }
     }
 
-    fn cancelled() -> Migration {
-        Migration { cancels: true, ..undisturbed() }
+    fn with_cancel() -> MigrationModel {
+        MigrationModel { allow_cancel: true, ..baseline() }
     }
 
-    fn busy() -> Migration {
-        Migration { writes: 1, ..undisturbed() }
+    fn with_writes() -> MigrationModel {
+        MigrationModel { writes: 1, ..baseline() }
     }
 
-    fn lapsing() -> Migration {
-        Migration { lapses: true, ..busy() }
-    }
-
-    #[test]
-    fn a_terminal_state_is_overwritten() {
-        catches(&[Mutation::TerminalOverwritten], TERMINAL_STAYS, Migration { fails: true, ..cancelled() });
+    fn with_lease_expiry() -> MigrationModel {
+        MigrationModel { allow_lease_expiry: true, ..with_writes() }
     }
 
     #[test]
-    fn the_freeze_is_checked_at_the_edge_only() {
-        catches(&[Mutation::FreezeAtTheEdge], READ_ONLY, busy());
+    fn overwritten_terminal_state_is_detected() {
+        assert_violates(
+            &[MigrationMutation::TerminalOverwritten],
+            TERMINAL_STATE_IS_FINAL,
+            MigrationModel { allow_failure: true, ..with_cancel() },
+        );
     }
 
     #[test]
-    fn a_step_does_not_compare_the_state() {
-        catches(&[Mutation::StateNotCompared], FORWARD, undisturbed());
+    fn freeze_check_only_at_admission_allows_writes() {
+        assert_violates(&[MigrationMutation::FreezeCheckedAtAdmission], FROZEN_IS_READ_ONLY, with_writes());
     }
 
     #[test]
-    fn a_late_freeze_sticks() {
-        catches(&[Mutation::FreezeWithoutMark], NOBODY_LEFT_FROZEN, cancelled());
+    fn step_without_state_check_regresses_state() {
+        assert_violates(&[MigrationMutation::StateNotCompared], MONOTONIC_STATE, baseline());
     }
 
     #[test]
-    fn a_late_freeze_outlives_its_thaw() {
-        catches(&[Mutation::FreezeWithoutMark], THAW_STAYS, cancelled());
+    fn unrecorded_thaw_leaves_group_frozen() {
+        assert_violates(&[MigrationMutation::ThawNotRecorded], NO_GROUP_LEFT_FROZEN, with_cancel());
     }
 
     #[test]
-    fn a_thaw_ends_what_another_job_holds() {
-        catches(&[Mutation::ThawEndsAll], OWN_THAW, Migration { jobs: 2, ..cancelled() });
+    fn unrecorded_thaw_allows_late_freeze() {
+        assert_violates(&[MigrationMutation::ThawNotRecorded], NO_FREEZE_AFTER_THAW, with_cancel());
     }
 
     #[test]
-    fn a_stale_owner_is_not_fenced() {
-        catches(&[Mutation::EpochNotCompared], ONE_OWNER, replaced());
+    fn thaw_of_other_jobs_freeze_is_detected() {
+        assert_violates(
+            &[MigrationMutation::ThawEndsAll],
+            THAW_ENDS_ONLY_OWN_FREEZE,
+            MigrationModel { jobs: 2, ..with_cancel() },
+        );
     }
 
     #[test]
-    fn two_begin_at_once() {
-        catches(&[Mutation::TwoAtOnce], ONE_AT_A_TIME, Migration { jobs: 2, ..undisturbed() });
+    fn missing_epoch_check_allows_stale_owner() {
+        assert_violates(&[MigrationMutation::EpochNotCompared], SINGLE_OWNER, with_takeover());
     }
 
     #[test]
-    fn a_group_is_pinned_as_it_is() {
-        catches(&[Mutation::PinUnchecked, Mutation::ProofNotAwaited], FROZEN_UNTIL_PINNED, lapsing());
+    fn concurrent_jobs_are_detected() {
+        assert_violates(
+            &[MigrationMutation::ConcurrentJobs],
+            SINGLE_ACTIVE_JOB,
+            MigrationModel { jobs: 2, ..baseline() },
+        );
     }
 
     #[test]
-    fn a_group_is_pinned_as_it_is_and_the_cut_is_torn() {
-        catches(&[Mutation::PinUnchecked, Mutation::ProofNotAwaited], ONE_CUT, lapsing());
+    fn checkpoint_of_unfrozen_group_is_detected() {
+        assert_violates(
+            &[MigrationMutation::CheckpointUnchecked, MigrationMutation::FreezeNotVerified],
+            FROZEN_UNTIL_CHECKPOINT,
+            with_lease_expiry(),
+        );
     }
 
     #[test]
-    fn a_file_is_made_after_the_thaw() {
-        let until = FreezeUntil::Pinned;
-        catches(&[Mutation::DumpsLate], ONE_CUT, Migration { until, ..busy() });
+    fn checkpoint_of_unfrozen_group_breaks_consistent_cut() {
+        assert_violates(
+            &[MigrationMutation::CheckpointUnchecked, MigrationMutation::FreezeNotVerified],
+            CONSISTENT_CUT,
+            with_lease_expiry(),
+        );
     }
 
     #[test]
-    fn the_dump_does_not_wait_for_the_barrier() {
-        let unchecked = [Mutation::BarrierNotAwaited, Mutation::PinUnchecked, Mutation::ProofNotAwaited];
-        catches(&unchecked, FROZEN_UNTIL_PINNED, undisturbed());
+    fn dumping_live_state_breaks_consistent_cut() {
+        let freeze_until = FreezeUntil::Pinned;
+        assert_violates(
+            &[MigrationMutation::DumpReadsLiveState],
+            CONSISTENT_CUT,
+            MigrationModel { freeze_until, ..with_writes() },
+        );
     }
 
     #[test]
-    fn a_manifest_outlives_its_objects() {
-        catches(&[Mutation::ManifestStays], WHOLE, cancelled());
+    fn dump_before_freeze_barrier_is_detected() {
+        let unchecked = [
+            MigrationMutation::BarrierNotAwaited,
+            MigrationMutation::CheckpointUnchecked,
+            MigrationMutation::FreezeNotVerified,
+        ];
+        assert_violates(&unchecked, FROZEN_UNTIL_CHECKPOINT, baseline());
     }
 
     #[test]
-    fn an_error_forgets_to_thaw() {
-        let fails = Migration { fails: true, ..undisturbed() };
-        catches(&[Mutation::ErrorForgetsThaw], NOBODY_LEFT_FROZEN, fails);
+    fn manifest_without_objects_is_detected() {
+        assert_violates(&[MigrationMutation::ManifestNotDeleted], MANIFEST_OBJECTS_EXIST, with_cancel());
     }
 
     #[test]
-    fn a_cancellation_forgets_to_thaw() {
-        catches(&[Mutation::CancelForgetsThaw], NOBODY_LEFT_FROZEN, cancelled());
+    fn error_without_thaw_leaves_group_frozen() {
+        let failing = MigrationModel { allow_failure: true, ..baseline() };
+        assert_violates(&[MigrationMutation::ErrorForgetsThaw], NO_GROUP_LEFT_FROZEN, failing);
     }
 
     #[test]
-    fn a_thaw_is_ticked_off_when_it_is_sent() {
-        catches(&[Mutation::ThawTickedOffEarly], NOBODY_LEFT_FROZEN, undisturbed());
+    fn cancel_without_thaw_leaves_group_frozen() {
+        assert_violates(&[MigrationMutation::CancelForgetsThaw], NO_GROUP_LEFT_FROZEN, with_cancel());
     }
 
     #[test]
-    fn a_dead_owners_compensations_are_nobodys() {
-        catches(&[Mutation::TerminalIsNotClaimed], ENDS, replaced());
+    fn unacknowledged_thaw_leaves_group_frozen() {
+        assert_violates(&[MigrationMutation::ThawCompletedWithoutAck], NO_GROUP_LEFT_FROZEN, baseline());
+    }
+
+    #[test]
+    fn unclaimed_compensations_never_finish() {
+        assert_violates(&[MigrationMutation::TerminalJobNotClaimed], JOB_TERMINATES, with_takeover());
     }
 }
 
@@ -219,23 +262,26 @@ mod mutations {
 mod redundant_guards {
     use super::*;
 
-    fn lapsing() -> Migration {
-        Migration { lapses: true, ..undisturbed() }
+    fn with_lease_expiry() -> MigrationModel {
+        MigrationModel { allow_lease_expiry: true, ..baseline() }
     }
 
     #[test]
-    fn what_is_pinned_is_checked_and_then_proven() {
-        redundant_guard(Mutation::ProofNotAwaited, lapsing());
+    fn freeze_verification_is_redundant() {
+        assert_guard_redundant(MigrationMutation::FreezeNotVerified, with_lease_expiry());
     }
 
     #[test]
     #[ignore = "long: run by make test-long"]
-    fn what_is_pinned_is_checked_and_then_proven_while_clients_write() {
-        redundant_guard(Mutation::ProofNotAwaited, Migration { writes: 1, ..lapsing() });
+    fn freeze_verification_is_redundant_with_writes() {
+        assert_guard_redundant(
+            MigrationMutation::FreezeNotVerified,
+            MigrationModel { writes: 1, ..with_lease_expiry() },
+        );
     }
 
     #[test]
-    fn the_barrier_stands_before_pins_that_are_checked() {
-        redundant_guard(Mutation::BarrierNotAwaited, lapsing());
+    fn freeze_barrier_is_redundant() {
+        assert_guard_redundant(MigrationMutation::BarrierNotAwaited, with_lease_expiry());
     }
 }

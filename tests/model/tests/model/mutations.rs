@@ -2,191 +2,216 @@
 
 use flotilla_model::properties::*;
 use flotilla_model::schedule::{S, T, U, append, append_if_absent, delete, put_with_ttl};
-use flotilla_model::{Mutation, Schedule};
+use flotilla_model::{MoveMutation, Schedule};
 
-use super::{catches, two_clients};
+use super::{assert_violates, with_three_writes};
 
-fn there_and_back_and_there() -> Schedule {
-    two_clients(Schedule::chain(&[S, T, S, T]))
+fn three_alternating_moves() -> Schedule {
+    with_three_writes(Schedule::chain(&[S, T, S, T]))
 }
 
-fn one_move() -> Schedule {
-    two_clients(Schedule::chain(&[S, T]))
-}
-
-#[test]
-fn insert_ignores_the_config() {
-    catches(Mutation::InsertNum, NOTHING_LOST, there_and_back_and_there());
+fn single_move() -> Schedule {
+    with_three_writes(Schedule::chain(&[S, T]))
 }
 
 #[test]
-fn insert_ignores_the_cursor() {
-    catches(Mutation::InsertCursor, NOTHING_LOST, one_move());
+fn insert_without_config_check_loses_writes() {
+    assert_violates(MoveMutation::InsertIgnoresConfig, NO_LOST_WRITES, three_alternating_moves());
 }
 
 #[test]
-fn get_ignores_the_config() {
-    catches(Mutation::GetNum, NOTHING_LOST, there_and_back_and_there());
+fn insert_without_cursor_check_loses_writes() {
+    assert_violates(MoveMutation::InsertIgnoresCursor, NO_LOST_WRITES, single_move());
 }
 
 #[test]
-fn seal_ignores_the_config() {
-    catches(Mutation::SealNum, SHORT_PAUSE, there_and_back_and_there());
+fn get_without_config_check_loses_writes() {
+    assert_violates(MoveMutation::GetIgnoresConfig, NO_LOST_WRITES, three_alternating_moves());
 }
 
 #[test]
-fn seal_during_the_base_copy() {
-    catches(Mutation::SealInBase, SHORT_PAUSE, one_move());
+fn seal_without_config_check_seals_early() {
+    assert_violates(MoveMutation::SealIgnoresConfig, SEALED_ONLY_IN_DELTA_PHASE, three_alternating_moves());
 }
 
 #[test]
-fn delete_ignores_the_config() {
-    catches(Mutation::DeleteNum, KEPT_UNTIL_INSTALLED, there_and_back_and_there());
+fn seal_in_base_phase_is_detected() {
+    assert_violates(MoveMutation::SealInBasePhase, SEALED_ONLY_IN_DELTA_PHASE, single_move());
 }
 
 #[test]
-fn acknowledgement_ignores_the_config() {
-    catches(Mutation::AckNum, SETTLES, there_and_back_and_there());
+fn delete_without_config_check_drops_source_early() {
+    assert_violates(
+        MoveMutation::DeleteIgnoresConfig,
+        SOURCE_KEPT_UNTIL_INSTALLED,
+        three_alternating_moves(),
+    );
 }
 
 #[test]
-fn a_sealed_shard_takes_writes() {
-    catches(Mutation::SealedWrites, NOTHING_LOST, one_move());
+fn ack_without_config_check_never_settles() {
+    assert_violates(MoveMutation::AckIgnoresConfig, EVENTUALLY_SETTLED, three_alternating_moves());
 }
 
 #[test]
-fn a_seal_answers_once() {
-    catches(Mutation::SealOnce, SETTLES, one_move());
+fn accepting_writes_after_seal_loses_them() {
+    assert_violates(MoveMutation::WritesAfterSeal, NO_LOST_WRITES, single_move());
 }
 
 #[test]
-fn sessions_stay_behind() {
-    catches(Mutation::SessionsStay, NOTHING_DOUBLED, one_move());
+fn non_idempotent_seal_never_settles() {
+    assert_violates(MoveMutation::SealNotIdempotent, EVENTUALLY_SETTLED, single_move());
 }
 
 #[test]
-fn the_counter_stays_behind() {
-    catches(Mutation::CounterStays, VERSIONS_GROW, one_move());
+fn not_copying_sessions_duplicates_writes() {
+    assert_violates(MoveMutation::SessionsNotCopied, NO_DUPLICATE_WRITES, single_move());
 }
 
 #[test]
-fn time_stays_behind() {
-    let schedule = Schedule::chain(&[S, T]).ticking();
-    catches(Mutation::TimeStays, NOTHING_COMES_BACK, schedule.client(&[put_with_ttl(0)]));
+fn not_copying_counter_regresses_versions() {
+    assert_violates(MoveMutation::CounterNotCopied, MONOTONIC_VERSIONS, single_move());
 }
 
 #[test]
-fn the_floor_stays_behind() {
-    let schedule = Schedule::chain(&[S, T]).client(&[append(0)]).client(&[append(1).late()]);
-    catches(Mutation::FloorStays, NOTHING_DOUBLED, schedule);
+fn not_copying_time_resurrects_rows() {
+    let schedule = Schedule::chain(&[S, T]).with_time_advancing();
+    assert_violates(
+        MoveMutation::TimeNotCopied,
+        NO_RESURRECTED_ROWS,
+        schedule.with_client(&[put_with_ttl(0)]),
+    );
 }
 
 #[test]
-fn sessions_below_the_floor_are_obeyed() {
-    let schedule = Schedule::chain(&[S, T]).client(&[append(0), append(0)]).client(&[append(1).late()]);
-    catches(Mutation::GoneRowsObeyed, NOTHING_DOUBLED, schedule);
+fn not_copying_session_floor_duplicates_writes() {
+    let schedule = Schedule::chain(&[S, T]).with_client(&[append(0)]).with_client(&[append(1).issued_late()]);
+    assert_violates(MoveMutation::FloorNotCopied, NO_DUPLICATE_WRITES, schedule);
 }
 
 #[test]
-fn tombstones_are_left_out() {
-    catches(Mutation::NoTombstones, NOTHING_COMES_BACK, one_move());
+fn using_expired_sessions_duplicates_writes() {
+    let schedule =
+        Schedule::chain(&[S, T]).with_client(&[append(0), append(0)]).with_client(&[append(1).issued_late()]);
+    assert_violates(MoveMutation::ExpiredSessionsUsed, NO_DUPLICATE_WRITES, schedule);
 }
 
 #[test]
-fn change_rows_begin_late() {
-    catches(Mutation::LateChangeRows, NOTHING_LOST, one_move());
+fn omitting_tombstones_resurrects_rows() {
+    assert_violates(MoveMutation::NoTombstones, NO_RESURRECTED_ROWS, single_move());
 }
 
 #[test]
-fn the_first_change_row_is_kept() {
-    catches(Mutation::FirstChangeRow, NOTHING_LOST, one_move());
+fn starting_change_log_late_loses_writes() {
+    assert_violates(MoveMutation::ChangeLogStartsLate, NO_LOST_WRITES, single_move());
 }
 
 #[test]
-fn next_is_set_too_far() {
-    catches(Mutation::NextTooFar, NOTHING_LOST, one_move());
+fn keeping_first_change_log_entry_loses_writes() {
+    assert_violates(MoveMutation::ChangeLogKeepsFirstEntry, NO_LOST_WRITES, single_move());
 }
 
 #[test]
-fn changes_of_one_counter_are_split() {
-    catches(Mutation::SplitCounter, NOTHING_DOUBLED, one_move());
-}
-
-fn a_compare_that_may_fail() -> Schedule {
-    Schedule::chain(&[S, T]).client(&[append_if_absent(0)]).client(&[append(1), delete(0)])
+fn cursor_skipping_changes_loses_writes() {
+    assert_violates(MoveMutation::CursorSkipsChanges, NO_LOST_WRITES, single_move());
 }
 
 #[test]
-fn a_failed_compare_leaves_no_change_row() {
-    catches(Mutation::FailureUnrecorded, NOTHING_DOUBLED, a_compare_that_may_fail());
+fn splitting_write_across_chunks_duplicates_writes() {
+    assert_violates(MoveMutation::WriteSplitAcrossChunks, NO_DUPLICATE_WRITES, single_move());
+}
+
+fn move_with_failing_compare() -> Schedule {
+    Schedule::chain(&[S, T]).with_client(&[append_if_absent(0)]).with_client(&[append(1), delete(0)])
 }
 
 #[test]
-fn changes_are_numbered_by_the_counter() {
-    catches(Mutation::NumberedByCounter, NOTHING_DOUBLED, a_compare_that_may_fail());
-}
-
-fn taken_back(owners: &[u8]) -> Schedule {
-    two_clients(Schedule::chain(owners).cancelling())
+fn not_logging_failed_compare_duplicates_writes() {
+    assert_violates(MoveMutation::FailedCompareNotLogged, NO_DUPLICATE_WRITES, move_with_failing_compare());
 }
 
 #[test]
-fn a_sealed_shard_is_taken_back() {
-    catches(Mutation::AbortSealed, ONE_SERVER, taken_back(&[S, T, S]));
+fn numbering_changes_by_write_counter_duplicates_writes() {
+    assert_violates(
+        MoveMutation::ChangeLogUsesWriteCounter,
+        NO_DUPLICATE_WRITES,
+        move_with_failing_compare(),
+    );
+}
+
+fn abortable_moves(owners: &[u8]) -> Schedule {
+    with_three_writes(Schedule::chain(owners).with_aborts())
 }
 
 #[test]
-fn a_drop_ignores_the_config() {
-    catches(Mutation::DropNum, SETTLES, taken_back(&[S, T, S, T]));
+fn abort_after_seal_gives_two_owners() {
+    assert_violates(MoveMutation::AbortSealed, SINGLE_OWNER, abortable_moves(&[S, T, S]));
 }
 
 #[test]
-fn a_dropped_copy_stays_visible() {
-    catches(Mutation::DropKeepsRows, NOTHING_COMES_BACK, taken_back(&[S, T, S, T]));
+fn drop_without_config_check_never_settles() {
+    assert_violates(MoveMutation::DropIgnoresConfig, EVENTUALLY_SETTLED, abortable_moves(&[S, T, S, T]));
 }
 
 #[test]
-fn a_dropped_shard_is_given_away() {
-    catches(Mutation::DroppedIsGivenAway, ONE_SERVER, taken_back(&[S, T, S]));
+fn keeping_dropped_copy_resurrects_rows() {
+    assert_violates(MoveMutation::DropKeepsRows, NO_RESURRECTED_ROWS, abortable_moves(&[S, T, S, T]));
 }
 
 #[test]
-fn the_last_delta_is_read_before_the_seal() {
-    catches(Mutation::LastBeforeSeal, ONE_SERVER, one_move());
+fn handing_off_dropped_shard_gives_two_owners() {
+    assert_violates(MoveMutation::DroppedShardHandedOff, SINGLE_OWNER, abortable_moves(&[S, T, S]));
 }
 
 #[test]
-fn an_old_delete_is_refused() {
-    catches(Mutation::RefuseOldDelete, SETTLES, one_move());
+fn last_chunk_before_seal_gives_two_owners() {
+    assert_violates(MoveMutation::LastChunkBeforeSeal, SINGLE_OWNER, single_move());
 }
 
 #[test]
-fn configs_are_skipped() {
-    catches(Mutation::SkipConfigs, SETTLES, there_and_back_and_there());
+fn non_idempotent_delete_never_settles() {
+    assert_violates(MoveMutation::DeleteNotIdempotent, EVENTUALLY_SETTLED, single_move());
 }
 
 #[test]
-fn the_old_owner_answers_with_the_new_config() {
-    catches(Mutation::AnswerNewNum, ONE_SERVER_A_CONFIG, one_move());
+fn skipping_configs_never_settles() {
+    assert_violates(MoveMutation::SkipConfigs, EVENTUALLY_SETTLED, three_alternating_moves());
 }
 
 #[test]
-fn old_rows_stay_visible() {
-    catches(Mutation::OldRowsVisible, NOTHING_COMES_BACK, two_clients(Schedule::chain(&[S, T, S])));
+fn source_replying_with_new_config_gives_two_owners() {
+    assert_violates(MoveMutation::SourceRepliesWithNewConfig, SINGLE_OWNER_PER_CONFIG, single_move());
 }
 
 #[test]
-fn handing_on_waits_for_the_deletion() {
-    let schedule = Schedule::chain(&[S, T, U]).dies_after_the_install(S, 2);
-    catches(Mutation::HandOnWaits, SETTLES, two_clients(schedule));
+fn keeping_deleted_shard_resurrects_rows() {
+    assert_violates(
+        MoveMutation::OldRowsVisible,
+        NO_RESURRECTED_ROWS,
+        with_three_writes(Schedule::chain(&[S, T, S])),
+    );
 }
 
 #[test]
-fn a_debt_ends_with_its_config() {
-    catches(Mutation::DebtEndsWithConfig, SETTLES, two_clients(Schedule::chain(&[S, T, S])));
+fn waiting_for_dead_source_gc_never_settles() {
+    let schedule = Schedule::chain(&[S, T, U]).fails_after_install(S, 2);
+    assert_violates(MoveMutation::NextMoveWaitsForGc, EVENTUALLY_SETTLED, with_three_writes(schedule));
 }
 
 #[test]
-fn the_old_owner_forgets_whom_it_handed_to() {
-    catches(Mutation::NoHandedTo, HINTS_LEAD, two_clients(Schedule::chain(&[S, T, U])));
+fn dropping_pending_gc_at_next_config_never_settles() {
+    assert_violates(
+        MoveMutation::PendingGcEndsWithConfig,
+        EVENTUALLY_SETTLED,
+        with_three_writes(Schedule::chain(&[S, T, S])),
+    );
+}
+
+#[test]
+fn missing_next_owner_hint_breaks_redirects() {
+    assert_violates(
+        MoveMutation::NoNextOwnerHint,
+        HINTS_REACH_OWNER,
+        with_three_writes(Schedule::chain(&[S, T, U])),
+    );
 }

@@ -1,26 +1,30 @@
 //! Redundant guards: removing one of them violates no property within these bounds.
 
 use flotilla_model::schedule::{S, T, U};
-use flotilla_model::{Mutation, Schedule};
+use flotilla_model::{MoveMutation, Schedule};
 
-use super::{holds_with, two_clients};
+use super::{assert_holds_with, with_three_writes};
 
 /// T sends DeleteShardsData only once it has installed a sealed last chunk.
 #[test]
-fn delete_does_not_ask_for_the_seal() {
-    let schedule = two_clients(Schedule::chain(&[S, T, S, T]));
-    holds_with(Some(Mutation::DeleteUnsealed), schedule, 71_000);
+fn seal_check_in_delete_is_redundant() {
+    let schedule = with_three_writes(Schedule::chain(&[S, T, S, T]));
+    assert_holds_with(Some(MoveMutation::DeleteUnsealed), schedule, 71_000);
 }
 
 /// Waiting costs availability when a group is dead, nothing else.
 #[test]
-fn handing_on_waits_and_nobody_dies() {
-    let schedule = two_clients(Schedule::chain(&[S, T, U, T]));
-    holds_with(Some(Mutation::HandOnWaits), schedule, 165_000);
+fn waiting_for_source_gc_is_safe_without_failures() {
+    let schedule = with_three_writes(Schedule::chain(&[S, T, U, T]));
+    assert_holds_with(Some(MoveMutation::NextMoveWaitsForGc), schedule, 165_000);
 }
 
 /// The cursor stands past whatever a chunk that was installed begins with, and counters only grow.
 #[test]
-fn insert_ignores_the_state() {
-    holds_with(Some(Mutation::InsertState), two_clients(Schedule::chain(&[S, T, S])), 71_000);
+fn phase_check_in_insert_is_redundant() {
+    assert_holds_with(
+        Some(MoveMutation::InsertIgnoresPhase),
+        with_three_writes(Schedule::chain(&[S, T, S])),
+        71_000,
+    );
 }

@@ -1,124 +1,133 @@
 //! Schedules that must hold.
 
 use flotilla_model::Schedule;
-use flotilla_model::schedule::{NOBODY, S, T, U, append, append_if_absent, delete, put_with_ttl};
+use flotilla_model::schedule::{S, T, U, UNASSIGNED, append, append_if_absent, delete, put_with_ttl};
 
-use super::{busy_clients, holds, quiet_clients, two_clients};
+use super::{assert_holds, with_four_writes, with_three_writes, with_two_writes};
 
 #[test]
-fn one_move() {
-    holds(busy_clients(Schedule::chain(&[S, T])), 11_200);
+fn single_move_holds() {
+    assert_holds(with_four_writes(Schedule::chain(&[S, T])), 11_200);
 }
 
 #[test]
-fn one_move_of_a_busy_key() {
+fn single_move_with_hot_key_holds() {
     let writes = [append(0), append(0), delete(0)];
-    holds(Schedule::chain(&[S, T]).client(&writes).client(&[append(0), append(0)]), 40_500);
+    assert_holds(Schedule::chain(&[S, T]).with_client(&writes).with_client(&[append(0), append(0)]), 40_500);
 }
 
 #[test]
-fn on_to_a_third() {
-    holds(two_clients(Schedule::chain(&[S, T, U])), 62_000);
+fn chained_move_to_third_group_holds() {
+    assert_holds(with_three_writes(Schedule::chain(&[S, T, U])), 62_000);
 }
 
 #[test]
-fn there_and_back() {
-    holds(busy_clients(Schedule::chain(&[S, T, S])), 80_000);
+fn round_trip_holds() {
+    assert_holds(with_four_writes(Schedule::chain(&[S, T, S])), 80_000);
 }
 
 #[test]
-fn there_and_back_twice() {
-    holds(two_clients(Schedule::chain(&[S, T, S, T, S])), 207_000);
+fn two_round_trips_hold() {
+    assert_holds(with_three_writes(Schedule::chain(&[S, T, S, T, S])), 207_000);
 }
 
 #[test]
-fn there_and_back_and_there() {
-    holds(two_clients(Schedule::chain(&[S, T, S, T])), 71_000);
+fn three_alternating_moves_hold() {
+    assert_holds(with_three_writes(Schedule::chain(&[S, T, S, T])), 71_000);
 }
 
 #[test]
-fn round_and_home() {
-    holds(quiet_clients(Schedule::chain(&[S, T, U, S])), 77_000);
+fn three_group_cycle_holds() {
+    assert_holds(with_two_writes(Schedule::chain(&[S, T, U, S])), 77_000);
 }
 
 #[test]
-fn on_and_back_again() {
-    holds(quiet_clients(Schedule::chain(&[S, T, U, T])), 84_000);
+fn return_from_third_group_holds() {
+    assert_holds(with_two_writes(Schedule::chain(&[S, T, U, T])), 84_000);
 }
 
 #[test]
-fn from_nobody() {
-    holds(two_clients(Schedule::chain(&[NOBODY, S, T, S])), 15_800);
+fn initially_unassigned_shard_holds() {
+    assert_holds(with_three_writes(Schedule::chain(&[UNASSIGNED, S, T, S])), 15_800);
 }
 
 #[test]
-fn two_shards_cross() {
+fn two_shard_swap_holds() {
     let schedule = Schedule::chains(&[&[S, T], &[T, S]]);
-    holds(schedule.client(&[append(0), delete(1).at_shard(1)]).client(&[append(0).at_shard(1)]), 19_800);
+    assert_holds(
+        schedule.with_client(&[append(0), delete(1).at_shard(1)]).with_client(&[append(0).at_shard(1)]),
+        19_800,
+    );
 }
 
 #[test]
-fn two_shards_cross_and_return_past_a_dead_group() {
-    let schedule = Schedule::chains(&[&[S, T, S], &[T, S, T]]).with_dead_bystander();
-    holds(schedule.client(&[append(0), delete(1).at_shard(1)]).client(&[append(0)]), 291_000);
+fn two_shard_swap_and_return_with_dead_group_holds() {
+    let schedule = Schedule::chains(&[&[S, T, S], &[T, S, T]]).with_extra_dead_group();
+    assert_holds(
+        schedule.with_client(&[append(0), delete(1).at_shard(1)]).with_client(&[append(0)]),
+        291_000,
+    );
 }
 
 #[test]
-fn handed_on_while_the_first_owner_is_dead() {
-    holds(two_clients(Schedule::chain(&[S, T, U]).dies_after_the_install(S, 2)), 97_000);
+fn chained_move_with_dead_first_source_holds() {
+    assert_holds(with_three_writes(Schedule::chain(&[S, T, U]).fails_after_install(S, 2)), 97_000);
 }
 
 #[test]
-fn a_compare_that_may_fail() {
-    let schedule = Schedule::chain(&[S, T, S]).client(&[append_if_absent(0), append(1)]);
-    holds(schedule.client(&[delete(0), append(0)]), 75_000);
+fn failed_compare_during_move_holds() {
+    let schedule = Schedule::chain(&[S, T, S]).with_client(&[append_if_absent(0), append(1)]);
+    assert_holds(schedule.with_client(&[delete(0), append(0)]), 75_000);
 }
 
 #[test]
-fn taken_back() {
-    holds(busy_clients(Schedule::chain(&[S, T, S]).cancelling()), 101_000);
+fn aborted_move_holds() {
+    assert_holds(with_four_writes(Schedule::chain(&[S, T, S]).with_aborts()), 101_000);
 }
 
 #[test]
-fn taken_back_and_given_again() {
-    holds(two_clients(Schedule::chain(&[S, T, S, T]).cancelling()), 110_000);
+fn move_repeated_after_abort_holds() {
+    assert_holds(with_three_writes(Schedule::chain(&[S, T, S, T]).with_aborts()), 110_000);
 }
 
 #[test]
-fn taken_back_from_the_third() {
-    holds(quiet_clients(Schedule::chain(&[S, T, U, T]).cancelling()), 100_000);
+fn aborted_move_to_third_group_holds() {
+    assert_holds(with_two_writes(Schedule::chain(&[S, T, U, T]).with_aborts()), 100_000);
 }
 
 #[test]
-fn taken_back_late() {
-    holds(quiet_clients(Schedule::chain(&[S, T, T, S, U]).cancelling()), 210_000);
+fn abort_two_configs_later_holds() {
+    assert_holds(with_two_writes(Schedule::chain(&[S, T, T, S, U]).with_aborts()), 210_000);
 }
 
 #[test]
-fn taken_back_from_a_dead_group() {
-    holds(two_clients(Schedule::chain(&[S, T, S]).cancelling().without(T)), 390);
+fn aborted_move_to_dead_group_holds() {
+    assert_holds(with_three_writes(Schedule::chain(&[S, T, S]).with_aborts().with_dead_group(T)), 390);
 }
 
 #[test]
-fn taken_back_from_a_group_that_dies() {
-    let schedule = Schedule::chain(&[S, T, S]).cancelling().dies_in_the_base_copy(T, 2);
-    holds(busy_clients(schedule), 110_000);
+fn aborted_move_to_failing_group_holds() {
+    let schedule = Schedule::chain(&[S, T, S]).with_aborts().fails_in_base_phase(T, 2);
+    assert_holds(with_four_writes(schedule), 110_000);
 }
 
 #[test]
-fn taken_back_from_the_third_that_dies() {
-    let schedule = Schedule::chain(&[S, T, U, T]).cancelling().dies_in_the_base_copy(U, 3);
-    holds(quiet_clients(schedule), 137_000);
+fn aborted_move_to_failing_third_group_holds() {
+    let schedule = Schedule::chain(&[S, T, U, T]).with_aborts().fails_in_base_phase(U, 3);
+    assert_holds(with_two_writes(schedule), 137_000);
 }
 
 #[test]
-fn time_passes() {
-    let schedule = Schedule::chain(&[S, T, S]).ticking();
-    holds(schedule.client(&[put_with_ttl(0), append(1).late()]).client(&[append(1)]), 145_000);
+fn ttl_expiry_during_moves_holds() {
+    let schedule = Schedule::chain(&[S, T, S]).with_time_advancing();
+    assert_holds(
+        schedule.with_client(&[put_with_ttl(0), append(1).issued_late()]).with_client(&[append(1)]),
+        145_000,
+    );
 }
 
 #[test]
-fn time_passes_while_moves_are_taken_back() {
-    let schedule = Schedule::chain(&[S, T, S, T]).ticking().cancelling();
-    holds(schedule.client(&[put_with_ttl(0)]).client(&[append(1).late()]), 178_000);
+fn ttl_expiry_during_aborted_moves_holds() {
+    let schedule = Schedule::chain(&[S, T, S, T]).with_time_advancing().with_aborts();
+    assert_holds(schedule.with_client(&[put_with_ttl(0)]).with_client(&[append(1).issued_late()]), 178_000);
 }

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use super::image::{Image, Inode};
+use super::image::{DiskImage, Inode};
 use flotilla_env::Rng;
 
 /// What is damaged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Target {
+pub enum FileKind {
     /// A file of the log database.
     Log,
     /// A file of a replica's live database.
@@ -15,7 +15,7 @@ pub enum Target {
     /// A file of a kept snapshot.
     Snapshot,
     /// The log's mark.
-    Mark,
+    SyncMarker,
     /// Who the directory belongs to.
     Identity,
     /// What the node remembers of the cluster.
@@ -24,20 +24,20 @@ pub enum Target {
     Any,
 }
 
-impl Target {
+impl FileKind {
     /// Whether a file is of this kind.
     pub fn matches(self, path: &Path) -> bool {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let above = |start: &str| {
+        let has_ancestor = |start: &str| {
             path.parent().is_some_and(|dir| {
                 dir.components().any(|part| part.as_os_str().to_string_lossy().starts_with(start))
             })
         };
         match self {
-            Self::Log => above("log"),
-            Self::Data => above("db-"),
-            Self::Snapshot => above("snapshot-"),
-            Self::Mark => name == "mark",
+            Self::Log => has_ancestor("log"),
+            Self::Data => has_ancestor("db-"),
+            Self::Snapshot => has_ancestor("snapshot-"),
+            Self::SyncMarker => name == "mark",
             Self::Identity => name == "identity",
             Self::Topology => name == "topology",
             Self::Any => true,
@@ -45,28 +45,28 @@ impl Target {
     }
 }
 
-fn choose(image: &Image, target: Target, rng: &Rng) -> Option<(String, Inode, u64)> {
+fn choose_file(image: &DiskImage, kind: FileKind, rng: &Rng) -> Option<(String, Inode, u64)> {
     let files = image.all_files().into_iter();
-    let fitting: Vec<_> = files
+    let candidates: Vec<_> = files
         .map(|(path, inode)| (path, inode, image.bytes(inode).len() as u64))
-        .filter(|(path, _, bytes)| *bytes > 0 && target.matches(path))
+        .filter(|(path, _, bytes)| *bytes > 0 && kind.matches(path))
         .collect();
-    let (path, inode, bytes) = rng.pick(&fitting)?;
+    let (path, inode, bytes) = rng.pick(&candidates)?;
     Some((path.display().to_string(), *inode, *bytes))
 }
 
 /// Turns one bit over; says where.
-pub fn flip(image: &mut Image, target: Target, rng: &Rng) -> Option<String> {
-    let (path, inode, bytes) = choose(image, target, rng)?;
+pub fn flip_random_bit(image: &mut DiskImage, kind: FileKind, rng: &Rng) -> Option<String> {
+    let (path, inode, bytes) = choose_file(image, kind, rng)?;
     let bit = rng.below(8 * bytes);
-    image.flip(inode, bit);
+    image.flip_bit(inode, bit);
     Some(format!("bit {bit} of {path}"))
 }
 
 /// Cuts a file; says where.
-pub fn truncate(image: &mut Image, target: Target, rng: &Rng) -> Option<String> {
-    let (path, inode, bytes) = choose(image, target, rng)?;
+pub fn truncate(image: &mut DiskImage, kind: FileKind, rng: &Rng) -> Option<String> {
+    let (path, inode, bytes) = choose_file(image, kind, rng)?;
     let length = rng.below(bytes);
-    image.cut(inode, length);
+    image.truncate(inode, length);
     Some(format!("{path} cut from {bytes} to {length} bytes"))
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Component, Path};
 use std::sync::Arc;
 
-use super::change::{Change, Content, NameChange, Names, prefix};
+use super::unsynced::{DirChange, DirContent, FileChange, FileContent, random_prefix_len};
 use flotilla_env::Rng;
 
 /// The number of a file or directory: what its names stand for.
@@ -24,17 +24,17 @@ pub enum Entry {
 
 /// All files and directories of one disk.
 #[derive(Clone, Debug)]
-pub struct Image {
-    files: BTreeMap<Inode, Content>,
-    dirs: BTreeMap<Inode, Names>,
-    next: Inode,
+pub struct DiskImage {
+    files: BTreeMap<Inode, FileContent>,
+    dirs: BTreeMap<Inode, DirContent>,
+    next_inode: Inode,
 }
 
 const ROOT: Inode = 0;
 
-impl Default for Image {
+impl Default for DiskImage {
     fn default() -> Self {
-        Self { files: BTreeMap::new(), dirs: BTreeMap::from([(ROOT, Names::default())]), next: 1 }
+        Self { files: BTreeMap::new(), dirs: BTreeMap::from([(ROOT, DirContent::default())]), next_inode: 1 }
     }
 }
 
@@ -42,7 +42,7 @@ fn not_found(path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{} is not there", path.display()))
 }
 
-fn exists(path: &Path) -> io::Error {
+fn already_exists(path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::AlreadyExists, format!("{} is there", path.display()))
 }
 
@@ -53,14 +53,14 @@ fn file_name(path: &Path) -> io::Result<String> {
     Ok(name.to_string_lossy().into_owned())
 }
 
-impl Image {
+impl DiskImage {
     /// What a path stands for.
     pub fn find(&self, path: &Path) -> io::Result<Entry> {
         let mut found = Entry::Dir(ROOT);
         for component in path.components() {
             let Component::Normal(name) = component else { continue };
             let Entry::Dir(dir) = found else { return Err(not_found(path)) };
-            let names = &self.dirs[&dir].now;
+            let names = &self.dirs[&dir].visible;
             found = names.get(name.to_string_lossy().as_ref()).copied().ok_or_else(|| not_found(path))?;
         }
         Ok(found)
@@ -86,16 +86,16 @@ impl Image {
         self.find_dir(path.parent().unwrap_or(Path::new("/")))
     }
 
-    fn change_names(&mut self, dir: Inode, change: NameChange) {
+    fn change_dir(&mut self, dir: Inode, change: DirChange) {
         if let Some(names) = self.dirs.get_mut(&dir) {
-            change.apply(&mut names.now);
+            change.apply(&mut names.visible);
             names.unsynced.push(change);
         }
     }
 
-    fn change(&mut self, file: Inode, change: Change) -> io::Result<()> {
+    fn change_file(&mut self, file: Inode, change: FileChange) -> io::Result<()> {
         let content = self.files.get_mut(&file).ok_or_else(|| not_found(Path::new("(removed)")))?;
-        change.apply(&mut content.now);
+        change.apply(&mut content.visible);
         content.unsynced.push(change);
         Ok(())
     }
@@ -103,34 +103,34 @@ impl Image {
     fn put(&mut self, path: &Path, entry: Entry) -> io::Result<()> {
         let parent = self.parent(path)?;
         if self.find(path).is_ok() {
-            return Err(exists(path));
+            return Err(already_exists(path));
         }
-        self.change_names(parent, NameChange::Put(file_name(path)?, entry));
+        self.change_dir(parent, DirChange::Put(file_name(path)?, entry));
         Ok(())
     }
 
     /// Makes an empty file with a new name.
     pub fn create_file(&mut self, path: &Path) -> io::Result<Inode> {
-        let file = self.next;
+        let file = self.next_inode;
         self.put(path, Entry::File(file))?;
-        self.next += 1;
-        self.files.insert(file, Content::default());
+        self.next_inode += 1;
+        self.files.insert(file, FileContent::default());
         Ok(file)
     }
 
     /// Makes an empty directory with a new name.
     pub fn create_dir(&mut self, path: &Path) -> io::Result<()> {
-        let dir = self.next;
+        let dir = self.next_inode;
         self.put(path, Entry::Dir(dir))?;
-        self.next += 1;
-        self.dirs.insert(dir, Names::default());
+        self.next_inode += 1;
+        self.dirs.insert(dir, DirContent::default());
         Ok(())
     }
 
     /// Makes a directory and those above it, as far as they are not there.
     pub fn create_dir_all(&mut self, path: &Path) -> io::Result<()> {
-        let above: Vec<&Path> = path.ancestors().collect();
-        for path in above.into_iter().rev() {
+        let ancestors: Vec<&Path> = path.ancestors().collect();
+        for path in ancestors.into_iter().rev() {
             if self.find_dir(path).is_err() {
                 self.create_dir(path)?;
             }
@@ -149,14 +149,14 @@ impl Image {
         let entry = self.find(from)?;
         let (source, target) = (self.parent(from)?, self.parent(to)?);
         if matches!(self.find(to), Ok(Entry::Dir(_))) {
-            return Err(exists(to));
+            return Err(already_exists(to));
         }
         let (old, new) = (file_name(from)?, file_name(to)?);
         if source == target {
-            self.change_names(source, NameChange::Rename(old, new));
+            self.change_dir(source, DirChange::Rename(old, new));
         } else {
-            self.change_names(target, NameChange::Put(new, entry));
-            self.change_names(source, NameChange::Remove(old));
+            self.change_dir(target, DirChange::Put(new, entry));
+            self.change_dir(source, DirChange::Remove(old));
         }
         Ok(())
     }
@@ -165,14 +165,14 @@ impl Image {
     pub fn remove_file(&mut self, path: &Path) -> io::Result<()> {
         self.find_file(path)?;
         let parent = self.parent(path)?;
-        self.change_names(parent, NameChange::Remove(file_name(path)?));
+        self.change_dir(parent, DirChange::Remove(file_name(path)?));
         Ok(())
     }
 
     /// Removes a directory and what is in it, name by name.
     pub fn remove_dir_all(&mut self, path: &Path) -> io::Result<()> {
         let dir = self.find_dir(path)?;
-        let names: Vec<_> = self.dirs[&dir].now.clone().into_iter().collect();
+        let names: Vec<_> = self.dirs[&dir].visible.clone().into_iter().collect();
         for (name, entry) in names {
             let path = path.join(&name);
             match entry {
@@ -181,30 +181,30 @@ impl Image {
             }
         }
         let parent = self.parent(path)?;
-        self.change_names(parent, NameChange::Remove(file_name(path)?));
+        self.change_dir(parent, DirChange::Remove(file_name(path)?));
         Ok(())
     }
 
     /// The names in a directory.
     pub fn names(&self, dir: Inode) -> Vec<(String, Entry)> {
-        self.dirs[&dir].now.iter().map(|(name, entry)| (name.clone(), *entry)).collect()
+        self.dirs[&dir].visible.iter().map(|(name, entry)| (name.clone(), *entry)).collect()
     }
 
     /// A file's bytes, as a running program sees them.
     pub fn bytes(&self, file: Inode) -> &[u8] {
-        self.files.get(&file).map_or(&[], |content| content.now.as_slice())
+        self.files.get(&file).map_or(&[], |content| content.visible.as_slice())
     }
 
     /// Writes at an offset.
     pub fn write(&mut self, file: Inode, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
-        self.change(file, Change::Write { offset, bytes: Arc::new(bytes.to_vec()) })
+        self.change_file(file, FileChange::Write { offset, bytes: Arc::new(bytes.to_vec()) })
     }
 
     /// Cuts or fills up.
     pub fn set_len(&mut self, file: Inode, bytes: u64) -> io::Result<()> {
         let bytes = usize::try_from(bytes).map_err(io::Error::other)?;
-        self.change(file, Change::Length(bytes))
+        self.change_file(file, FileChange::SetLen(bytes))
     }
 
     /// Makes a file's bytes durable.
@@ -217,7 +217,7 @@ impl Image {
     }
 
     /// A sync that failed: what was not synced is still seen, and nothing will ever write it down.
-    pub fn forget_file(&mut self, file: Inode) {
+    pub fn drop_unsynced(&mut self, file: Inode) {
         if let Some(content) = self.files.get_mut(&file) {
             content.unsynced.clear();
         }
@@ -235,61 +235,61 @@ impl Image {
     /// The power goes: what is durable stays, and so much of the rest as the rng say. Answers how
     /// many changes were left in part.
     pub fn power_cut(&mut self, rng: &Rng) -> u64 {
-        let mut cut = 0;
+        let mut torn_count = 0;
         for names in self.dirs.values_mut() {
-            let kept = prefix(names.unsynced.len(), rng);
+            let kept = random_prefix_len(names.unsynced.len(), rng);
             names.unsynced.drain(..).take(kept).for_each(|change| change.apply(&mut names.durable));
-            names.now = names.durable.clone();
+            names.visible = names.durable.clone();
         }
         for content in self.files.values_mut() {
             let changes = std::mem::take(&mut content.unsynced);
-            let kept = prefix(changes.len(), rng);
+            let kept = random_prefix_len(changes.len(), rng);
             changes.iter().take(kept).for_each(|change| change.apply(&mut content.durable));
             let torn = changes.get(kept).filter(|_| rng.permille(500)).and_then(|change| change.torn(rng));
             torn.iter().for_each(|change| change.apply(&mut content.durable));
-            cut += u64::from(torn.is_some());
-            content.now = content.durable.clone();
+            torn_count += u64::from(torn.is_some());
+            content.visible = content.durable.clone();
         }
-        self.collect();
-        cut
+        self.collect_garbage();
+        torn_count
     }
 
     /// Forgets what has no name any more. Whoever still has such a file open finds it empty.
-    pub fn collect(&mut self) {
-        let mut reached = std::collections::BTreeSet::from([ROOT]);
-        let mut left = vec![ROOT];
-        while let Some(dir) = left.pop() {
+    pub fn collect_garbage(&mut self) {
+        let mut reachable = std::collections::BTreeSet::from([ROOT]);
+        let mut stack = vec![ROOT];
+        while let Some(dir) = stack.pop() {
             let names = &self.dirs[&dir];
-            let coming = names.unsynced.iter().filter_map(|change| match change {
-                NameChange::Put(_, entry) => Some(entry),
+            let unsynced_entries = names.unsynced.iter().filter_map(|change| match change {
+                DirChange::Put(_, entry) => Some(entry),
                 _ => None,
             });
-            for entry in names.now.values().chain(names.durable.values()).chain(coming) {
+            for entry in names.visible.values().chain(names.durable.values()).chain(unsynced_entries) {
                 let (Entry::File(inode) | Entry::Dir(inode)) = *entry;
-                if reached.insert(inode) && matches!(entry, Entry::Dir(_)) {
-                    left.push(inode);
+                if reachable.insert(inode) && matches!(entry, Entry::Dir(_)) {
+                    stack.push(inode);
                 }
             }
         }
-        self.files.retain(|inode, _| reached.contains(inode));
-        self.dirs.retain(|inode, _| reached.contains(inode));
+        self.files.retain(|inode, _| reachable.contains(inode));
+        self.dirs.retain(|inode, _| reachable.contains(inode));
     }
 
     /// How many bytes are remembered, also those of files that nobody can name any more.
     #[cfg(test)]
-    pub fn remembered(&self) -> usize {
-        self.files.values().map(|content| content.now.len()).sum()
+    pub fn retained_bytes(&self) -> usize {
+        self.files.values().map(|content| content.visible.len()).sum()
     }
 
     /// Every file with its path, in order.
     pub fn all_files(&self) -> Vec<(std::path::PathBuf, Inode)> {
         let mut found = Vec::new();
-        let mut left = vec![(std::path::PathBuf::from("/"), ROOT)];
-        while let Some((path, dir)) = left.pop() {
-            for (name, entry) in &self.dirs[&dir].now {
+        let mut stack = vec![(std::path::PathBuf::from("/"), ROOT)];
+        while let Some((path, dir)) = stack.pop() {
+            for (name, entry) in &self.dirs[&dir].visible {
                 match entry {
                     Entry::File(file) => found.push((path.join(name), *file)),
-                    Entry::Dir(dir) => left.push((path.join(name), *dir)),
+                    Entry::Dir(dir) => stack.push((path.join(name), *dir)),
                 }
             }
         }
@@ -298,8 +298,8 @@ impl Image {
     }
 
     /// Rot: one bit of a file turns over, wherever it is kept.
-    pub fn flip(&mut self, file: Inode, bit: u64) {
-        self.rot(file, |bytes| {
+    pub fn flip_bit(&mut self, file: Inode, bit: u64) {
+        self.corrupt(file, |bytes| {
             let byte = usize::try_from(bit / 8).unwrap_or(usize::MAX);
             if let Some(byte) = bytes.get_mut(byte) {
                 *byte ^= 1 << (bit % 8);
@@ -308,16 +308,16 @@ impl Image {
     }
 
     /// Rot: the end of a file is gone.
-    pub fn cut(&mut self, file: Inode, length: u64) {
-        self.rot(file, |bytes| bytes.truncate(usize::try_from(length).unwrap_or(usize::MAX)));
+    pub fn truncate(&mut self, file: Inode, length: u64) {
+        self.corrupt(file, |bytes| bytes.truncate(usize::try_from(length).unwrap_or(usize::MAX)));
     }
 
-    fn rot(&mut self, file: Inode, damage: impl Fn(&mut Vec<u8>)) {
+    fn corrupt(&mut self, file: Inode, corruption: impl Fn(&mut Vec<u8>)) {
         if let Some(content) = self.files.get_mut(&file) {
             // At rest nothing is on its way any more.
             content.unsynced.clear();
-            damage(Arc::make_mut(&mut content.now));
-            content.durable = content.now.clone();
+            corruption(Arc::make_mut(&mut content.visible));
+            content.durable = content.visible.clone();
         }
     }
 }

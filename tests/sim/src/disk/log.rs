@@ -4,52 +4,52 @@ use std::io;
 use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
-use flotilla_raft_store::{File, Files, LogEngine, OpenMode, Visit};
+use flotilla_raft_store::{File, FileSystem, LogEngine, OpenMode, ScanVisitor};
 use flotilla_types::{WriteBatch, WriteOp};
 use parking_lot::Mutex;
 
-use super::access::Access;
-use super::base::Base;
-use super::table;
+use super::database::SimDatabase;
+use super::handle::DiskHandle;
+use super::sst;
 
 const WAL_BYTES_MAX: u64 = 64 * 1024;
 /// Before a record's body stand its length and its checksum.
-const HEAD_BYTES: usize = 8;
+const HEADER_BYTES: usize = 8;
 /// What most records need.
-const RECORD_BYTES: usize = 1024;
+const TYPICAL_RECORD_BYTES: usize = 1024;
 
 /// A log database.
-pub struct LogDatabase(Mutex<Log>);
+pub struct LogDatabase(Mutex<LogState>);
 
-struct Log {
-    base: Base,
+struct LogState {
+    db: SimDatabase,
     wal: Box<dyn File>,
     length: u64,
 }
 
 impl LogDatabase {
     /// Opens or makes it: reads the WAL up to its first bad record.
-    pub fn open(access: &Access, dir: &Path) -> io::Result<Self> {
-        let mut base = Base::open(access, dir, true)?;
-        let wal = base.wal_path(base.manifest.wal);
+    pub fn open(handle: &DiskHandle, dir: &Path) -> io::Result<Self> {
+        let mut db = SimDatabase::open(handle, dir, true)?;
+        let wal = db.wal_path(db.manifest.wal);
         // A WAL that is missing is an empty one: RocksDB does not miss it either.
-        for batch in records(access.read(&wal).unwrap_or_default().into()) {
-            base.apply(batch);
+        for batch in decode_records(handle.read(&wal).unwrap_or_default().into()) {
+            db.apply(batch);
         }
-        base.flush(true)?;
-        let wal = access.open(&base.wal_path(base.manifest.wal), OpenMode::Update)?;
-        Ok(Self(Mutex::new(Log { base, wal, length: 0 })))
+        db.flush(true)?;
+        let wal = handle.open(&db.wal_path(db.manifest.wal), OpenMode::Update)?;
+        Ok(Self(Mutex::new(LogState { db, wal, length: 0 })))
     }
 }
 
 impl LogEngine for LogDatabase {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
-        self.0.lock().base.view.get(key)
+        self.0.lock().db.snapshot.get(key)
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> io::Result<()> {
-        let view = self.0.lock().base.view.clone();
-        for (key, value) in view.range(start, end)? {
+    fn scan(&self, start: &[u8], end: &[u8], visit: ScanVisitor<'_>) -> io::Result<()> {
+        let snapshot = self.0.lock().db.snapshot.clone();
+        for (key, value) in snapshot.range(start, end)? {
             if !visit(key, value)? {
                 break;
             }
@@ -59,32 +59,32 @@ impl LogEngine for LogDatabase {
 
     fn write(&self, batch: WriteBatch) -> io::Result<()> {
         let mut log = self.0.lock();
-        let Log { base, wal, length } = &mut *log;
-        base.once(|base| {
-            let record = record(&batch);
+        let LogState { db, wal, length } = &mut *log;
+        db.with_sticky_error(|db| {
+            let record = encode_record(&batch);
             wal.write_all_at(&record, *length)?;
             wal.sync()?;
             *length += record.len() as u64;
-            base.apply(batch);
+            db.apply(batch);
             if *length > WAL_BYTES_MAX {
-                base.flush(true)?;
-                *wal = base.access.open(&base.wal_path(base.manifest.wal), OpenMode::Update)?;
+                db.flush(true)?;
+                *wal = db.handle.open(&db.wal_path(db.manifest.wal), OpenMode::Update)?;
                 *length = 0;
             }
             Ok(())
         })
     }
 
-    fn bytes(&self) -> u64 {
+    fn size_bytes(&self) -> u64 {
         let log = self.0.lock();
-        log.base.bytes() + log.length
+        log.db.bytes() + log.length
     }
 }
 
 /// A batch in the WAL. A range stands there as itself: what it covers is known when the WAL is read.
-pub fn record(batch: &WriteBatch) -> Vec<u8> {
-    let mut record: Vec<u8> = Vec::with_capacity(RECORD_BYTES);
-    record.resize(HEAD_BYTES, 0);
+pub fn encode_record(batch: &WriteBatch) -> Vec<u8> {
+    let mut record: Vec<u8> = Vec::with_capacity(TYPICAL_RECORD_BYTES);
+    record.resize(HEADER_BYTES, 0);
     for op in &batch.ops {
         let (kind, key, value) = match op {
             WriteOp::Put { key, value } => (0, key, Some(value)),
@@ -92,18 +92,18 @@ pub fn record(batch: &WriteBatch) -> Vec<u8> {
             WriteOp::DeleteRange { start, end } => (1, start, Some(end)),
         };
         record.put_u8(kind);
-        record.put_u32_le(table::row_bytes(key, value) as u32);
-        table::put_row(&mut record, key, value);
+        record.put_u32_le(sst::entry_bytes(key, value) as u32);
+        sst::put_entry(&mut record, key, value);
     }
-    let (head, body) = record.split_at_mut(HEAD_BYTES);
+    let (header, body) = record.split_at_mut(HEADER_BYTES);
     let length = body.len() as u32;
-    head[..4].copy_from_slice(&length.to_le_bytes());
-    head[4..].copy_from_slice(&(crc32c::crc32c(body) ^ length).to_le_bytes());
+    header[..4].copy_from_slice(&length.to_le_bytes());
+    header[4..].copy_from_slice(&(crc32c::crc32c(body) ^ length).to_le_bytes());
     record
 }
 
 /// The batches of a WAL up to the first bad record.
-fn records(mut wal: Bytes) -> Vec<WriteBatch> {
+fn decode_records(mut wal: Bytes) -> Vec<WriteBatch> {
     let mut batches = Vec::new();
     while let Some(batch) = next_record(&mut wal) {
         batches.push(batch);
@@ -123,7 +123,7 @@ fn next_record(wal: &mut Bytes) -> Option<WriteBatch> {
     let mut batch = WriteBatch::default();
     while body.has_remaining() {
         let (kind, length) = (body.get_u8(), body.get_u32_le() as usize);
-        let (key, value) = table::get_rows(body.split_to(length))?.pop()?;
+        let (key, value) = sst::get_entries(body.split_to(length))?.pop()?;
         match (kind, value) {
             (0, Some(value)) => batch.put(key, value),
             (0, None) => batch.delete(key),

@@ -12,9 +12,9 @@
 //!      '-- rot, wipe, older images, and faults while it runs
 //! ```
 //!
-//! * [`image`]: durable and volatile bytes and names. `access`: an incarnation's files, and the faults.
-//! * `table`, `base`, `log` and `data`: the databases. [`corruption`]: damage at rest.
-//! * `rocks` and `life`: the same around RocksDB in temporary directories, for [`SimDisk::on_rocks`].
+//! * [`image`]: durable and volatile bytes and names. `handle`: an incarnation's files, and the faults.
+//! * `sst`, `database`, `log` and `data`: the databases. [`corruption`]: damage at rest.
+//! * `rocks` and `life`: the same around RocksDB in temporary directories, for [`SimDisk::on_rocksdb`].
 //!
 //! What it does not model: reordering of writes within one file, reads that fail, a disk that is slow to read, and
 //! anything that RocksDB does on its own but for the time of a flush.
@@ -23,16 +23,15 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use flotilla_raft_store::{DataEngine, Disk, Files, LogEngine};
+use flotilla_raft_store::{DataEngine, Disk, FileSystem, LogEngine};
 use flotilla_types::EngineError;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-mod access;
-mod base;
-mod change;
 pub mod corruption;
 mod data;
+mod database;
+mod handle;
 pub mod image;
 mod incarnation;
 mod log;
@@ -41,21 +40,22 @@ mod node_test;
 mod rocks;
 #[cfg(test)]
 mod rocks_test;
-mod table;
+mod sst;
 #[cfg(test)]
 mod tests;
+mod unsynced;
 
-use access::{Access, State};
 use data::DataDatabase;
+use handle::{DiskHandle, DiskState};
 #[cfg(test)]
-use image::Image;
-use incarnation::Life;
+use image::DiskImage;
+use incarnation::IncarnationDir;
 use log::LogDatabase;
 use rocks::RocksIncarnation;
 
 use flotilla_env::Rng;
 
-pub use corruption::Target;
+pub use corruption::FileKind;
 
 /// What goes wrong while the disk is in use.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -65,7 +65,7 @@ pub struct DiskFaults {
     /// So many syncs in a thousand fail, and what they should have written is lost at the next power cut.
     pub sync_errors_permille: u64,
     /// Only such files are concerned by failing writes and syncs; all, if there is nothing here.
-    pub only: Option<Target>,
+    pub only_kind: Option<FileKind>,
     /// There is no space: nothing can be written or made.
     pub full: bool,
     /// The shortest and the longest wait before a log write, and again before its acknowledgement, in milliseconds.
@@ -73,13 +73,13 @@ pub struct DiskFaults {
     /// Log writes wait until this is over.
     pub stalled: bool,
     /// Syncs say that they succeeded and do nothing. The harness must find out.
-    pub lying: bool,
+    pub fake_fsync: bool,
 }
 
 /// A node's disk. Cheap to clone; all clones are the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<DiskState>>,
 }
 
 impl std::fmt::Debug for SimDisk {
@@ -91,13 +91,13 @@ impl std::fmt::Debug for SimDisk {
 impl SimDisk {
     /// An empty disk whose accidents follow from `rng`.
     pub fn new(rng: Rng) -> Self {
-        Self { state: Arc::new(Mutex::new(State::new(rng))) }
+        Self { state: Arc::new(Mutex::new(DiskState::new(rng))) }
     }
 
     /// The same with production's databases, in a temporary directory. A power cut is a kill there, and nothing rots.
-    pub fn on_rocks(rng: Rng) -> Self {
+    pub fn on_rocksdb(rng: Rng) -> Self {
         let disk = Self::new(rng);
-        disk.state.lock().life = Some(Life::empty());
+        disk.state.lock().rocks_dir = Some(IncarnationDir::empty());
         disk
     }
 
@@ -105,10 +105,10 @@ impl SimDisk {
     pub fn open(&self) -> Arc<dyn Disk> {
         let mut state = self.state.lock();
         state.fence();
-        let access = Access { state: self.state.clone(), incarnation: state.incarnation };
-        match &state.life {
-            None => Arc::new(Incarnation { access }),
-            Some(life) => Arc::new(RocksIncarnation::new(access, life.clone())),
+        let handle = DiskHandle { state: self.state.clone(), incarnation: state.incarnation };
+        match &state.rocks_dir {
+            None => Arc::new(MemIncarnation { handle }),
+            Some(dir) => Arc::new(RocksIncarnation::new(handle, dir.clone())),
         }
     }
 
@@ -127,15 +127,15 @@ impl SimDisk {
     pub fn kill(&self) {
         let mut state = self.state.lock();
         state.fence();
-        state.image.collect();
+        state.image.collect_garbage();
     }
 
     /// The power goes: what was not synced may be lost.
     pub fn power_cut(&self) {
         let mut state = self.state.lock();
         state.fence();
-        let State { image, rng, counts, .. } = &mut *state;
-        counts.torn += image.power_cut(rng);
+        let DiskState { image, rng, counts, .. } = &mut *state;
+        counts.torn_writes += image.power_cut(rng);
     }
 
     /// What goes wrong from now on.
@@ -151,13 +151,13 @@ impl SimDisk {
 
     /// Everything on the disk at this moment. Take it while the node is down.
     #[cfg(test)]
-    pub fn image(&self) -> Image {
+    pub fn image(&self) -> DiskImage {
         self.state.lock().image.clone()
     }
 
     /// Puts another image in the place of everything: an older one of this node, one of another node, an empty one.
     #[cfg(test)]
-    pub fn set_image(&self, image: Image) {
+    pub fn set_image(&self, image: DiskImage) {
         let mut state = self.state.lock();
         state.fence();
         state.image = image;
@@ -169,49 +169,49 @@ impl SimDisk {
     }
 
     /// Damages something of a kind while the node is down; says what, or nothing if there is no such thing.
-    pub fn rot(&self, target: Target) -> Option<String> {
+    pub fn flip_bit(&self, kind: FileKind) -> Option<String> {
         let mut state = self.state.lock();
-        let State { image, rng, checkpoint, .. } = &mut *state;
+        let DiskState { image, rng, checkpoint, .. } = &mut *state;
         *checkpoint = None;
-        corruption::flip(image, target, rng)
+        corruption::flip_random_bit(image, kind, rng)
     }
 
     /// Cuts a file of a kind short while the node is down; says which.
-    pub fn truncate(&self, target: Target) -> Option<String> {
+    pub fn truncate(&self, kind: FileKind) -> Option<String> {
         let mut state = self.state.lock();
-        let State { image, rng, checkpoint, .. } = &mut *state;
+        let DiskState { image, rng, checkpoint, .. } = &mut *state;
         *checkpoint = None;
-        corruption::truncate(image, target, rng)
+        corruption::truncate(image, kind, rng)
     }
 
     /// How many syncs there were, how many faults were made, and a running hash over every change: part of a trace.
-    pub fn counts(&self) -> DiskCounts {
+    pub fn stats(&self) -> DiskStats {
         self.state.lock().counts
     }
 
     /// How many bytes its files of a kind have, one with two names twice. None on RocksDB: its threads decide that.
-    pub fn bytes(&self, of: Target) -> Option<u64> {
+    pub fn bytes(&self, kind: FileKind) -> Option<u64> {
         let state = self.state.lock();
-        if state.life.is_some() {
+        if state.rocks_dir.is_some() {
             return None;
         }
-        let files = state.image.all_files().into_iter().filter(|(path, _)| of.matches(path));
+        let files = state.image.all_files().into_iter().filter(|(path, _)| kind.matches(path));
         Some(files.map(|(_, file)| state.image.bytes(file).len() as u64).sum())
     }
 
     /// The paths of all files that have a name.
     pub fn paths(&self) -> Vec<String> {
         let state = self.state.lock();
-        match &state.life {
+        match &state.rocks_dir {
             None => state.image.all_files().into_iter().map(|(path, _)| path.display().to_string()).collect(),
-            Some(life) => life.paths(),
+            Some(dir) => dir.paths(),
         }
     }
 }
 
 /// What a disk has done.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct DiskCounts {
+pub struct DiskStats {
     /// Syncs of files and directories that succeeded.
     pub syncs: u64,
     /// Calls that failed by an injected fault.
@@ -219,34 +219,34 @@ pub struct DiskCounts {
     /// How often somebody who waited for the end of a stall looked in vain.
     pub stalls: u64,
     /// Changes that a power cut left in part.
-    pub torn: u64,
+    pub torn_writes: u64,
     /// A hash over every change so far.
     pub hash: u64,
 }
 
 /// One start of a node on a disk.
-struct Incarnation {
-    access: Access,
+struct MemIncarnation {
+    handle: DiskHandle,
 }
 
-impl Disk for Incarnation {
+impl Disk for MemIncarnation {
     fn open_log(&self, dir: &Path) -> io::Result<Arc<dyn LogEngine>> {
-        Ok(Arc::new(LogDatabase::open(&self.access, dir)?))
+        Ok(Arc::new(LogDatabase::open(&self.handle, dir)?))
     }
 
     fn open_data(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
-        Ok(Arc::new(DataDatabase::open(&self.access, dir)?))
+        Ok(Arc::new(DataDatabase::open(&self.handle, dir)?))
     }
 
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
-        Ok(Arc::new(DataDatabase::open_read_only(&self.access, dir)?))
+        Ok(Arc::new(DataDatabase::open_read_only(&self.handle, dir)?))
     }
 
-    fn files(&self) -> &dyn Files {
-        &self.access
+    fn files(&self) -> &dyn FileSystem {
+        &self.handle
     }
 
-    fn ready(&self) -> BoxFuture<'static, ()> {
-        Box::pin(self.access.clone().ready())
+    fn io_delay(&self) -> BoxFuture<'static, ()> {
+        Box::pin(self.handle.clone().ready())
     }
 }

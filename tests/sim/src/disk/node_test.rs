@@ -8,23 +8,23 @@ use async_trait::async_trait;
 use flotilla_env::Environment;
 use flotilla_env::failpoints::{Failpoints, probe};
 use flotilla_env::net::{CallError, ConnectionClass, GrpcService, Listener, Network, NetworkError};
-use flotilla_node::{Node, NodeOptions, Settings};
-use flotilla_raft_store::Writer;
+use flotilla_node::{Node, NodeOptions, NodeSettings};
+use flotilla_raft_store::LogWriterMode;
 use flotilla_types::{ClusterId, GroupId, NodeId};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 
-use super::{DiskFaults, SimDisk, Target};
+use super::{DiskFaults, FileKind, SimDisk};
 use flotilla_env::Rng;
 
 /// Nobody else is there.
-struct Nobody;
+struct IsolatedNetwork;
 
-struct Deaf(SocketAddr);
+struct NoopListener(SocketAddr);
 
 #[async_trait]
-impl Listener for Deaf {
+impl Listener for NoopListener {
     fn address(&self) -> SocketAddr {
         self.0
     }
@@ -37,14 +37,14 @@ impl Listener for Deaf {
 }
 
 #[async_trait]
-impl Network for Nobody {
+impl Network for IsolatedNetwork {
     fn connect(&self, _: &str, _: ConnectionClass) -> Result<GrpcService, NetworkError> {
         let refuse = |_| async { Err(CallError("nobody is there".into())) };
         Ok(BoxCloneSyncService::new(tower::service_fn(refuse)))
     }
 
     async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
-        Ok(Box::new(Deaf(address)))
+        Ok(Box::new(NoopListener(address)))
     }
 }
 
@@ -61,37 +61,37 @@ fn options() -> NodeOptions {
         bootstrap: true,
         shards: 8,
         zone: String::new(),
-        settings: Settings { snapshot_log_entries: 5, ..Settings::default() },
+        settings: NodeSettings { snapshot_log_entries: 5, ..NodeSettings::default() },
     }
 }
 
 fn environment(seed: u64) -> Environment {
     Environment {
         random: Arc::new(Rng::new(seed)),
-        network: Arc::new(Nobody),
-        faults: Failpoints::counting(),
+        network: Arc::new(IsolatedNetwork),
+        faults: Failpoints::probes_only(),
         ..Environment::real()
     }
 }
 
-fn tasks() -> usize {
+fn alive_tasks() -> usize {
     tokio::runtime::Handle::current().metrics().num_alive_tasks()
 }
 
-async fn crash_once(seed: u64) {
+async fn crash_and_restart(seed: u64) {
     let rng = Rng::new(seed);
     let disk = SimDisk::new(rng.fork("disk", 1));
     disk.set_faults(DiskFaults { sync_ms: (0, 4), ..DiskFaults::default() });
     for _ in 0..4 {
         let env = environment(rng.range(1, u64::MAX - 1));
-        let (spawner, life) = (env.spawner.clone(), rng.millis(0, 3000));
+        let (spawner, uptime) = (env.spawner.clone(), rng.millis(0, 3000));
         disk.set_faults(DiskFaults { stalled: rng.permille(300), ..disk.faults() });
-        let starting = Node::start_on(options(), env, disk.open(), Writer::Task);
+        let starting = Node::start_on(options(), env, disk.open(), LogWriterMode::Task);
         // The crash may fall into the start, or the disk may stall for ever.
-        let started = tokio::time::timeout(life, starting).await;
+        let started = tokio::time::timeout(uptime, starting).await;
         if let Ok(Ok(node)) = started {
-            tokio::time::sleep(life).await;
-            let report = node.report();
+            tokio::time::sleep(uptime).await;
+            let report = node.status();
             assert_eq!((report.node, report.storage_bytes), (1, 0));
             disk.fence();
             let crash = tokio::time::timeout(Duration::from_secs(60), node.crash()).await;
@@ -107,18 +107,18 @@ async fn crash_once(seed: u64) {
         disk.set_faults(DiskFaults { stalled: false, ..disk.faults() });
         // openraft's tasks end on their own, once nobody holds their handles.
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert_eq!(tasks(), 0, "seed {seed}: tasks of a crashed node live on");
+        assert_eq!(alive_tasks(), 0, "seed {seed}: tasks of a crashed node live on");
     }
     let env = environment(seed);
     let faults = env.faults.clone();
-    let node = Node::start_on(options(), env, disk.open(), Writer::Task).await.expect("it starts");
+    let node = Node::start_on(options(), env, disk.open(), LogWriterMode::Task).await.expect("it starts");
     tokio::time::sleep(Duration::from_secs(20)).await;
     let (applied, digest) = node.digest(GroupId::CONTROLLER).expect("a controller");
     assert!(applied > 0 && digest != 0 && node.digest(GroupId(7)).is_none());
     assert!(faults.probes().contains_key(probe::ELECTION_WON), "{:?}", faults.probes());
     node.stop().await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(tasks(), 0, "seed {seed}: tasks of a stopped node live on");
+    assert_eq!(alive_tasks(), 0, "seed {seed}: tasks of a stopped node live on");
 }
 
 /// Runs a test in simulated time.
@@ -128,18 +128,18 @@ fn simulate(test: impl Future<Output = ()>) {
 }
 
 #[test]
-fn a_crashed_node_leaves_nothing_behind_and_starts_again() {
-    (0..20).for_each(|seed| simulate(crash_once(seed)));
+fn crashed_node_leaks_no_tasks_and_restarts() {
+    (0..20).for_each(|seed| simulate(crash_and_restart(seed)));
 }
 
 /// What the controller's replica is, and its problem.
-fn controller(node: &Node) -> (String, String) {
-    let replica = node.report().replicas.into_iter().find(|replica| replica.gid == 0);
-    replica.map_or_else(Default::default, |replica| (replica.role, replica.problem))
+fn controller_status(node: &Node) -> (String, String) {
+    let replica = node.status().replicas.into_iter().find(|replica| replica.gid == 0);
+    replica.map_or_else(Default::default, |replica| (replica.role, replica.last_error))
 }
 
 #[test]
-fn a_replica_whose_rows_could_not_be_written_for_a_while_comes_back() {
+fn replica_recovers_after_transient_data_write_errors() {
     simulate(async {
         let disk = SimDisk::new(Rng::new(3));
         let env = environment(3);
@@ -148,24 +148,24 @@ fn a_replica_whose_rows_could_not_be_written_for_a_while_comes_back() {
         env.faults.on_probe(move |name| {
             if name == probe::ELECTION_WON {
                 once.call_once(|| {
-                    let only = Some(Target::Data);
+                    let only_kind = Some(FileKind::Data);
                     failing.set_faults(DiskFaults {
                         write_errors_permille: 1000,
-                        only,
+                        only_kind,
                         ..DiskFaults::default()
                     });
                 });
             }
         });
-        let settings = Settings { snapshot_log_entries: 1, ..Settings::default() };
+        let settings = NodeSettings { snapshot_log_entries: 1, ..NodeSettings::default() };
         let options = NodeOptions { settings, ..options() };
-        let node = Node::start_on(options, env, disk.open(), Writer::Task).await.expect("it starts");
+        let node = Node::start_on(options, env, disk.open(), LogWriterMode::Task).await.expect("it starts");
         tokio::time::sleep(Duration::from_secs(30)).await;
-        let (role, problem) = controller(&node);
+        let (role, problem) = controller_status(&node);
         assert!(role == "stopped" && problem.contains("injected"), "{role}: {problem}");
         disk.set_faults(DiskFaults::default());
         tokio::time::sleep(Duration::from_secs(30)).await;
-        assert_eq!(controller(&node), ("leader".to_owned(), String::new()));
+        assert_eq!(controller_status(&node), ("leader".to_owned(), String::new()));
         node.stop().await;
     });
 }

@@ -14,111 +14,111 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use flotilla_raft_store::{
-    DataEngine, DirEntry, Disk, EngineHints, File, Files, Lock, LogEngine, OpenMode, RocksDisk, RocksOptions,
-    SystemFiles, Visit,
+    DataEngine, DirEntry, Disk, EngineHints, File, FileLock, FileSystem, LogEngine, OpenMode, OsFileSystem,
+    RocksDisk, RocksOptions, ScanVisitor,
 };
-use flotilla_types::engine::Row;
+use flotilla_types::engine::KvPair;
 use flotilla_types::{Engine, EngineError, Reader, WriteBatch};
 use futures::future::BoxFuture;
 
-use super::access::Access;
-use super::data::engine;
-use super::incarnation::Life;
-use super::log::record;
+use super::data::engine_error;
+use super::handle::DiskHandle;
+use super::incarnation::IncarnationDir;
+use super::log::encode_record;
 
 /// So small that blocks leave the cache.
 const CACHE_BYTES: usize = 1 << 20;
 
 /// One start of a node on RocksDB.
 pub struct RocksIncarnation {
-    way: Way,
+    files: FaultyFiles,
     rocks: RocksDisk,
 }
 
 impl RocksIncarnation {
-    /// The start that `access` belongs to, in its directory.
-    pub fn new(access: Access, life: Arc<Life>) -> Self {
+    /// The start that `handle` belongs to, in its directory.
+    pub fn new(handle: DiskHandle, root: Arc<IncarnationDir>) -> Self {
         let options =
             RocksOptions { cache_bytes: CACHE_BYTES, unsafe_no_fsync: true, ..RocksOptions::default() };
-        Self { way: Way { access, life }, rocks: RocksDisk::new(&options) }
+        Self { files: FaultyFiles { handle, root }, rocks: RocksDisk::new(&options) }
     }
 }
 
 impl Disk for RocksIncarnation {
     fn open_log(&self, dir: &Path) -> io::Result<Arc<dyn LogEngine>> {
-        let engine = self.rocks.open_log(&self.way.write("open", dir, 0)?)?;
-        Ok(Arc::new(Database::new(engine, &self.way, dir)))
+        let engine = self.rocks.open_log(&self.files.check_write("open", dir, 0)?)?;
+        Ok(Arc::new(FaultyDatabase::new(engine, &self.files, dir)))
     }
 
     fn open_data(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
-        let path = self.way.write("open", dir, 0).map_err(engine("open a data database"))?;
-        Ok(Arc::new(Database::new(self.rocks.open_data(&path)?, &self.way, dir)))
+        let path = self.files.check_write("open", dir, 0).map_err(engine_error("open a data database"))?;
+        Ok(Arc::new(FaultyDatabase::new(self.rocks.open_data(&path)?, &self.files, dir)))
     }
 
     fn open_data_read_only(&self, dir: &Path) -> Result<Arc<dyn DataEngine>, EngineError> {
-        let path = self.way.look(dir).map_err(engine("open a snapshot"))?;
-        Ok(Arc::new(Database::new(self.rocks.open_data_read_only(&path)?, &self.way, dir)))
+        let path = self.files.check_read(dir).map_err(engine_error("open a snapshot"))?;
+        Ok(Arc::new(FaultyDatabase::new(self.rocks.open_data_read_only(&path)?, &self.files, dir)))
     }
 
-    fn stage_table(&self, table: Bytes) -> Bytes {
-        self.rocks.stage_table(table)
+    fn stage_sst(&self, sst: Bytes) -> Bytes {
+        self.rocks.stage_sst(sst)
     }
 
-    fn files(&self) -> &dyn Files {
-        &self.way
+    fn files(&self) -> &dyn FileSystem {
+        &self.files
     }
 
-    fn ready(&self) -> BoxFuture<'static, ()> {
-        Box::pin(self.way.access.clone().ready())
+    fn io_delay(&self) -> BoxFuture<'static, ()> {
+        Box::pin(self.files.handle.clone().ready())
     }
 }
 
 /// A life's way to its directory: every call checks the fence and the faults, and says where a path really is.
 #[derive(Clone)]
-struct Way {
-    access: Access,
-    life: Arc<Life>,
+struct FaultyFiles {
+    handle: DiskHandle,
+    root: Arc<IncarnationDir>,
 }
 
-impl Way {
-    fn look(&self, path: &Path) -> io::Result<PathBuf> {
-        drop(self.access.look()?);
-        Ok(self.life.at(path))
+impl FaultyFiles {
+    fn check_read(&self, path: &Path) -> io::Result<PathBuf> {
+        drop(self.handle.lock_for_read()?);
+        Ok(self.root.resolve(path))
     }
 
-    fn change(&self, what: &str, path: &Path) -> io::Result<PathBuf> {
-        drop(self.access.change(what, 0)?);
-        Ok(self.life.at(path))
+    fn check_change(&self, operation: &str, path: &Path) -> io::Result<PathBuf> {
+        drop(self.handle.lock_for_write(operation, 0)?);
+        Ok(self.root.resolve(path))
     }
 
     /// A change that takes space. `number` goes into the hash: never one that RocksDB's files have a part in.
-    fn write(&self, what: &str, path: &Path, number: u64) -> io::Result<PathBuf> {
-        self.access.change(what, number)?.may_write(what, path)?;
-        Ok(self.life.at(path))
+    fn check_write(&self, operation: &str, path: &Path, number: u64) -> io::Result<PathBuf> {
+        self.handle.lock_for_write(operation, number)?.maybe_fail_write(operation, path)?;
+        Ok(self.root.resolve(path))
     }
 
     /// A sync may fail, and else does nothing: no power cut comes.
     fn sync(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.access.change("sync", 0)?;
-        state.sync_fails("sync", path)?;
+        let mut state = self.handle.lock_for_write("sync", 0)?;
+        state.maybe_fail_sync("sync", path)?;
         state.counts.syncs += 1;
         Ok(())
     }
 }
 
 /// A database of one life.
-struct Database<E: ?Sized> {
+struct FaultyDatabase<E: ?Sized> {
     // Closes before its directory goes.
     engine: Arc<E>,
-    way: Way,
+    files: FaultyFiles,
     dir: PathBuf,
     /// How many bytes were written: what it takes on disk depends on RocksDB's threads.
     written: AtomicU64,
 }
 
-impl<E: ?Sized> Database<E> {
-    fn new(engine: Arc<E>, way: &Way, dir: &Path) -> Self {
-        Self { engine, way: way.clone(), dir: dir.to_owned(), written: AtomicU64::new(0) }
+impl<E: ?Sized> FaultyDatabase<E> {
+    fn new(engine: Arc<E>, files: &FaultyFiles, dir: &Path) -> Self {
+        Self { engine, files: files.clone(), dir: dir.to_owned(), written: AtomicU64::new(0) }
     }
 
     fn bytes_written(&self) -> u64 {
@@ -126,80 +126,80 @@ impl<E: ?Sized> Database<E> {
     }
 }
 
-impl LogEngine for Database<dyn LogEngine> {
+impl LogEngine for FaultyDatabase<dyn LogEngine> {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         self.engine.get(key)
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> io::Result<()> {
+    fn scan(&self, start: &[u8], end: &[u8], visit: ScanVisitor<'_>) -> io::Result<()> {
         self.engine.scan(start, end, visit)
     }
 
     fn write(&self, batch: WriteBatch) -> io::Result<()> {
-        let record = record(&batch);
-        self.way.write("write", &self.dir, u64::from(crc32c::crc32c(&record)))?;
+        let record = encode_record(&batch);
+        self.files.check_write("write", &self.dir, u64::from(crc32c::crc32c(&record)))?;
         self.engine.write(batch)?;
         self.written.fetch_add(record.len() as u64, Ordering::Relaxed);
-        self.way.sync(&self.dir)
+        self.files.sync(&self.dir)
     }
 
-    fn bytes(&self) -> u64 {
+    fn size_bytes(&self) -> u64 {
         self.bytes_written()
     }
 }
 
-impl Database<dyn DataEngine> {
+impl FaultyDatabase<dyn DataEngine> {
     /// Whether rows may go to tables now.
-    fn may_flush(&self, what: &str) -> Result<(), EngineError> {
-        let may = self.way.write(what, &self.dir, 0).and_then(|_| self.way.sync(&self.dir));
-        may.map_err(engine(what))
+    fn check_flush(&self, operation: &str) -> Result<(), EngineError> {
+        let result = self.files.check_write(operation, &self.dir, 0).and_then(|_| self.files.sync(&self.dir));
+        result.map_err(engine_error(operation))
     }
 }
 
-impl Engine for Database<dyn DataEngine> {
+impl Engine for FaultyDatabase<dyn DataEngine> {
     fn snapshot(&self) -> Box<dyn Reader + '_> {
         self.engine.snapshot()
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
         // In memory, so that nothing fails but what the dead do.
-        self.way.look(&self.dir).map_err(engine("write rows"))?;
-        self.written.fetch_add(record(&batch).len() as u64, Ordering::Relaxed);
+        self.files.check_read(&self.dir).map_err(engine_error("write rows"))?;
+        self.written.fetch_add(encode_record(&batch).len() as u64, Ordering::Relaxed);
         self.engine.write(batch)
     }
 }
 
-impl DataEngine for Database<dyn DataEngine> {
+impl DataEngine for FaultyDatabase<dyn DataEngine> {
     fn flush(&self) -> Result<(), EngineError> {
-        self.may_flush("flush rows")?;
+        self.check_flush("flush rows")?;
         self.engine.flush()
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<(), EngineError> {
-        self.may_flush("write a checkpoint")?;
-        self.engine.checkpoint(&self.way.life.at(dir))
+        self.check_flush("write a checkpoint")?;
+        self.engine.checkpoint(&self.files.root.resolve(dir))
     }
 
-    fn build_sst(&self, rows: &[Row]) -> Result<Bytes, EngineError> {
-        self.engine.build_sst(rows)
+    fn build_sst(&self, pairs: &[KvPair]) -> Result<Bytes, EngineError> {
+        self.engine.build_sst(pairs)
     }
 
-    fn ingest_sst(&self, table: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
-        self.may_flush("take over a table")?;
-        self.written.fetch_add(table.len() as u64, Ordering::Relaxed);
-        self.engine.ingest_sst(table, prefix.clone(), log_key)?;
+    fn ingest_sst(&self, sst: &Bytes, prefix: Bytes, log_key: &[u8]) -> Result<(), EngineError> {
+        self.check_flush("take over a table")?;
+        self.written.fetch_add(sst.len() as u64, Ordering::Relaxed);
+        self.engine.ingest_sst(sst, prefix.clone(), log_key)?;
         // At once: what a crash leaves must not depend on a thread.
-        self.engine.latest().get(&prefix).map(drop)
+        self.engine.latest_reader().get(&prefix).map(drop)
     }
 
-    fn bytes(&self) -> u64 {
+    fn size_bytes(&self) -> u64 {
         self.bytes_written()
     }
 }
 
-impl EngineHints for Database<dyn DataEngine> {
-    fn latest(&self) -> Box<dyn Reader + '_> {
-        self.engine.latest()
+impl EngineHints for FaultyDatabase<dyn DataEngine> {
+    fn latest_reader(&self) -> Box<dyn Reader + '_> {
+        self.engine.latest_reader()
     }
 
     fn prepare_snapshot(&self) {
@@ -207,101 +207,101 @@ impl EngineHints for Database<dyn DataEngine> {
     }
 }
 
-impl Files for Way {
+impl FileSystem for FaultyFiles {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
         let real = match mode {
-            OpenMode::Read | OpenMode::Update => self.look(path)?,
-            _ => self.write("create", path, 0)?,
+            OpenMode::Read | OpenMode::Update => self.check_read(path)?,
+            _ => self.check_write("create", path, 0)?,
         };
-        let file = SystemFiles.open(&real, mode)?;
-        Ok(Box::new(Handle { file, way: self.clone(), path: path.to_owned() }))
+        let file = OsFileSystem.open(&real, mode)?;
+        Ok(Box::new(FileHandle { file, files: self.clone(), path: path.to_owned() }))
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        SystemFiles.read(&self.look(path)?)
+        OsFileSystem.read(&self.check_read(path)?)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
-        SystemFiles.list(&self.look(dir)?)
+        OsFileSystem.list(&self.check_read(dir)?)
     }
 
     fn is_file(&self, path: &Path) -> bool {
-        self.look(path).is_ok_and(|path| path.is_file())
+        self.check_read(path).is_ok_and(|path| path.is_file())
     }
 
     fn is_dir(&self, path: &Path) -> bool {
-        self.look(path).is_ok_and(|path| path.is_dir())
+        self.check_read(path).is_ok_and(|path| path.is_dir())
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        SystemFiles.create_dir(&self.write("create_dir", path, 0)?)
+        OsFileSystem.create_dir(&self.check_write("create_dir", path, 0)?)
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         match self.is_dir(path) {
             true => Ok(()),
-            false => SystemFiles.create_dir_all(&self.write("create_dir", path, 0)?),
+            false => OsFileSystem.create_dir_all(&self.check_write("create_dir", path, 0)?),
         }
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        SystemFiles.rename(&self.change("rename", from)?, &self.life.at(to))
+        OsFileSystem.rename(&self.check_change("rename", from)?, &self.root.resolve(to))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        SystemFiles.remove_file(&self.change("remove_file", path)?)
+        OsFileSystem.remove_file(&self.check_change("remove_file", path)?)
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        SystemFiles.remove_dir_all(&self.change("remove_dir", path)?)
+        OsFileSystem.remove_dir_all(&self.check_change("remove_dir", path)?)
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        SystemFiles.hard_link(&self.life.at(from), &self.write("link", to, 0)?)
+        OsFileSystem.hard_link(&self.root.resolve(from), &self.check_write("link", to, 0)?)
     }
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
-        SystemFiles.copy(&self.life.at(from), &self.write("copy", to, 0)?)
+        OsFileSystem.copy(&self.root.resolve(from), &self.check_write("copy", to, 0)?)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.sync(dir)
     }
 
-    fn lock(&self, path: &Path) -> io::Result<Option<Lock>> {
-        SystemFiles.lock(&self.look(path)?)
+    fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
+        OsFileSystem.lock(&self.check_read(path)?)
     }
 }
 
 /// An open file of one life.
-struct Handle {
+struct FileHandle {
     file: Box<dyn File>,
-    way: Way,
+    files: FaultyFiles,
     path: PathBuf,
 }
 
-impl File for Handle {
+impl File for FileHandle {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.way.look(&self.path)?;
+        self.files.check_read(&self.path)?;
         self.file.read_exact_at(buffer, offset)
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.way.write("write", &self.path, 0)?;
+        self.files.check_write("write", &self.path, 0)?;
         self.file.write_all_at(bytes, offset)
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.way.write("set_len", &self.path, 0)?;
+        self.files.check_write("set_len", &self.path, 0)?;
         self.file.set_len(bytes)
     }
 
     fn size(&self) -> io::Result<u64> {
-        self.way.look(&self.path)?;
+        self.files.check_read(&self.path)?;
         self.file.size()
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.way.sync(&self.path)
+        self.files.sync(&self.path)
     }
 }

@@ -6,17 +6,20 @@ use std::sync::Arc;
 use flotilla_raft_store::{DataEngine, LogEngine, OpenMode};
 use flotilla_types::WriteBatch;
 
-use super::{DiskFaults, SimDisk, Target};
+use super::{DiskFaults, FileKind, SimDisk};
 use flotilla_env::Rng;
 
 type Databases = (Arc<dyn LogEngine>, Arc<dyn DataEngine>);
 
 fn open(disk: &SimDisk) -> Databases {
-    let life = disk.open();
-    (life.open_log("/log".as_ref()).expect("a log"), life.open_data("/db-1".as_ref()).expect("a database"))
+    let incarnation = disk.open();
+    (
+        incarnation.open_log("/log".as_ref()).expect("a log"),
+        incarnation.open_data("/db-1".as_ref()).expect("a database"),
+    )
 }
 
-fn row(key: u8) -> WriteBatch {
+fn put_batch(key: u8) -> WriteBatch {
     let mut batch = WriteBatch::default();
     batch.put(vec![key], vec![key; 10]);
     batch
@@ -30,27 +33,27 @@ fn keys((log, data): &Databases) -> (Vec<u8>, Vec<u8>) {
         Ok(true)
     });
     scanned.expect("a scan");
-    let rows = data.snapshot();
-    (logged, rows.scan(&[], &[]).map(|row| row.expect("a row").0[0]).collect())
+    let snapshot = data.snapshot();
+    (logged, snapshot.scan(&[], &[]).map(|pair| pair.expect("a row").0[0]).collect())
 }
 
 /// Where the files of the present life are.
-fn place(disk: &SimDisk) -> PathBuf {
+fn root_dir(disk: &SimDisk) -> PathBuf {
     let state = disk.state.lock();
-    state.life.as_ref().expect("it is on RocksDB").at("/".as_ref())
+    state.rocks_dir.as_ref().expect("it is on RocksDB").resolve("/".as_ref())
 }
 
 #[test]
-fn a_kill_takes_what_only_the_process_held() {
-    let disk = SimDisk::on_rocks(Rng::new(1));
+fn kill_loses_only_unflushed_data() {
+    let disk = SimDisk::on_rocksdb(Rng::new(1));
     let (log, data) = open(&disk);
-    (1..4).for_each(|key| log.write(row(key)).expect("a write"));
-    data.write(row(1)).expect("a write");
+    (1..4).for_each(|key| log.write(put_batch(key)).expect("a write"));
+    data.write(put_batch(1)).expect("a write");
     data.flush().expect("a flush");
-    data.write(row(2)).expect("a write");
-    let old = place(&disk);
+    data.write(put_batch(2)).expect("a write");
+    let old = root_dir(&disk);
     disk.kill();
-    assert!(log.write(row(9)).is_err() && data.write(row(9)).is_err() && data.flush().is_err());
+    assert!(log.write(put_batch(9)).is_err() && data.write(put_batch(9)).is_err() && data.flush().is_err());
     let next = open(&disk);
     assert_eq!(keys(&next), (vec![1, 2, 3], vec![1]));
     // Closing, the dead write down what they still hold: where nobody looks.
@@ -61,32 +64,32 @@ fn a_kill_takes_what_only_the_process_held() {
 }
 
 #[test]
-fn a_crash_may_fall_between_a_write_and_its_acknowledgement() {
-    let disk = SimDisk::on_rocks(Rng::new(2));
+fn write_can_persist_without_being_acknowledged() {
+    let disk = SimDisk::on_rocksdb(Rng::new(2));
     let (log, data) = open(&disk);
     disk.fence_after(1);
-    log.write(row(1)).expect_err("the sync is the second operation");
-    log.write(row(2)).expect_err("it is dead");
+    log.write(put_batch(1)).expect_err("the sync is the second operation");
+    log.write(put_batch(2)).expect_err("it is dead");
     disk.power_cut();
     drop((log, data));
     assert_eq!(keys(&open(&disk)).0, [1]);
 }
 
 #[test]
-fn faults_are_met_and_what_cannot_be_done_is_not_said_to_be() {
-    let disk = SimDisk::on_rocks(Rng::new(3));
-    let life = disk.open();
-    let log = life.open_log("/log".as_ref()).expect("a log");
+fn disk_full_fails_writes_and_corruption_is_unsupported() {
+    let disk = SimDisk::on_rocksdb(Rng::new(3));
+    let incarnation = disk.open();
+    let log = incarnation.open_log("/log".as_ref()).expect("a log");
     disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
-    assert!(log.write(row(1)).is_err());
-    assert!(life.files().open("/file".as_ref(), OpenMode::Create).is_err());
-    assert_eq!(disk.counts().errors, 2);
+    assert!(log.write(put_batch(1)).is_err());
+    assert!(incarnation.files().open("/file".as_ref(), OpenMode::Create).is_err());
+    assert_eq!(disk.stats().errors, 2);
     disk.set_faults(DiskFaults::default());
-    let file = life.files().open("/file".as_ref(), OpenMode::Create).expect("a file");
+    let file = incarnation.files().open("/file".as_ref(), OpenMode::Create).expect("a file");
     file.write_all_at(b"x", 0).expect("a write");
-    drop((file, log, life));
+    drop((file, log, incarnation));
     disk.kill();
-    assert_eq!((disk.rot(Target::Any), disk.truncate(Target::Any)), (None, None));
+    assert_eq!((disk.flip_bit(FileKind::Any), disk.truncate(FileKind::Any)), (None, None));
     let paths = disk.paths();
     assert_eq!(paths[..2], ["/file", "/log/CURRENT"], "{paths:?}");
     assert!(!paths.iter().any(|path| path.ends_with(".log")), "{paths:?}");

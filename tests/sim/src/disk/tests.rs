@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_env::Environment;
 use flotilla_raft_store::{
-    Disk, Group, GroupLimits, GroupOptions, LogEngine, OpenMode, Peer, ReplicaId, Store, StoreError,
-    StoreOptions, Writer,
+    Disk, Group, GroupLimits, GroupOptions, LogEngine, LogWriterMode, OpenMode, Peer, ReplicaId, Store,
+    StoreError, StoreOptions,
 };
 use flotilla_types::engine::Reader;
 use flotilla_types::{
@@ -17,17 +17,17 @@ use flotilla_types::{
     WriteBatch,
 };
 
-use super::{DiskFaults, SimDisk, Target};
+use super::{DiskFaults, FileKind, SimDisk};
 use flotilla_env::Rng;
 
 /// A list of words, each a row.
 #[derive(Clone, Debug, PartialEq)]
-struct Words(u64);
+struct ListStateMachine(u64);
 
 #[derive(Clone, Debug, PartialEq)]
-struct Word(Bytes);
+struct Item(Bytes);
 
-impl Wire for Word {
+impl Wire for Item {
     fn encode_to(&self, buffer: &mut Vec<u8>) {
         buffer.extend_from_slice(&self.0);
     }
@@ -37,42 +37,42 @@ impl Wire for Word {
     }
 }
 
-impl flotilla_types::Hints<Word, ()> for Words {}
+impl flotilla_types::Hints<Item, ()> for ListStateMachine {}
 
-impl StateMachine for Words {
+impl StateMachine for ListStateMachine {
     type Options = ();
-    type Command = Word;
-    type Response = Word;
+    type Command = Item;
+    type Response = Item;
     type Query = ();
-    type Answer = Vec<Bytes>;
+    type QueryResult = Vec<Bytes>;
     type Action = ();
     type Outcome = ();
 
-    fn open((): &(), rows: &dyn Reader) -> Result<Self, EngineError> {
+    fn open((): &(), reader: &dyn Reader) -> Result<Self, EngineError> {
         let mut count = 0;
-        for row in rows.scan(&[], &[]) {
+        for row in reader.scan(&[], &[]) {
             row?;
             count += 1;
         }
         Ok(Self(count))
     }
 
-    fn apply(&mut self, rows: &mut Txn<'_>, command: Word) -> Result<Word, EngineError> {
+    fn apply(&mut self, txn: &mut Txn<'_>, command: Item) -> Result<Item, EngineError> {
         // No machine's key starts with a zero.
-        rows.put((1 << 56 | self.0).to_be_bytes().to_vec(), command.0.clone());
+        txn.put((1 << 56 | self.0).to_be_bytes().to_vec(), command.0.clone());
         self.0 += 1;
         Ok(command)
     }
 
-    fn query(&self, rows: &dyn Reader, (): ()) -> Result<Vec<Bytes>, EngineError> {
-        rows.scan(&[], &[]).map(|row| row.map(|(_, value)| value)).collect()
+    fn query(&self, reader: &dyn Reader, (): ()) -> Result<Vec<Bytes>, EngineError> {
+        reader.scan(&[], &[]).map(|row| row.map(|(_, value)| value)).collect()
     }
 
     fn actions(&self) -> Vec<()> {
         Vec::new()
     }
 
-    fn resolve(&self, (): &(), (): ()) -> Option<Word> {
+    fn resolve(&self, (): &(), (): ()) -> Option<Item> {
         None
     }
 }
@@ -82,19 +82,25 @@ fn environment() -> Environment {
 }
 
 fn options(disk: Arc<dyn Disk>) -> StoreOptions {
-    StoreOptions { dir: "/node".into(), cluster: ClusterId(1), node: NodeId(1), disk, writer: Writer::Task }
+    StoreOptions {
+        dir: "/node".into(),
+        cluster: ClusterId(1),
+        node: NodeId(1),
+        disk,
+        writer_mode: LogWriterMode::Task,
+    }
 }
 
 const REPLICA: ReplicaId = ReplicaId { gid: GroupId(1), incarnation: ConfigNum(1), member: MemberId(1) };
 
 /// One start of the only node.
-struct Running {
+struct RunningNode {
     env: Environment,
     store: Arc<Store>,
-    group: Group<Words>,
+    group: Group<ListStateMachine>,
 }
 
-impl Running {
+impl RunningNode {
     async fn start(disk: &SimDisk) -> Result<Self, StoreError> {
         let env = environment();
         let opened = Self::open(disk, &env).await;
@@ -107,12 +113,15 @@ impl Running {
         }
     }
 
-    async fn open(disk: &SimDisk, env: &Environment) -> Result<(Arc<Store>, Group<Words>), StoreError> {
+    async fn open(
+        disk: &SimDisk,
+        env: &Environment,
+    ) -> Result<(Arc<Store>, Group<ListStateMachine>), StoreError> {
         let store = Store::open(options(disk.open()), env)?;
         let limits = GroupLimits {
             snapshot_entries: 12,
             keep_entries: 3,
-            tail_bytes_max: 256,
+            entry_cache_bytes_max: 256,
             ..GroupLimits::default()
         };
         let group =
@@ -123,13 +132,13 @@ impl Running {
         Ok((store, group))
     }
 
-    async fn leads(&self) -> bool {
+    async fn wait_for_leadership(&self) -> bool {
         let mut progress = self.group.watch();
         let role = flotilla_raft_store::Role::Leader;
-        let led = progress.wait_for(|progress| {
+        let role_change = progress.wait_for(|progress| {
             progress.role == role || progress.role == flotilla_raft_store::Role::Stopped
         });
-        tokio::time::timeout(Duration::from_secs(60), led).await.is_ok() && self.group.is_leader()
+        tokio::time::timeout(Duration::from_secs(60), role_change).await.is_ok() && self.group.is_leader()
     }
 
     async fn crash(self) {
@@ -146,22 +155,22 @@ fn runtime() -> tokio::runtime::Runtime {
 
 /// What a client was promised.
 #[derive(Default)]
-struct Promised {
+struct WriteOracle {
     next: u64,
     acknowledged: Vec<Bytes>,
     unknown: BTreeSet<Bytes>,
 }
 
-impl Promised {
+impl WriteOracle {
     /// Proposes words until something fails.
-    async fn write(&mut self, running: &Running, count: usize) {
+    async fn write(&mut self, running: &RunningNode, count: usize) {
         for _ in 0..count {
-            let word = Bytes::from(format!("word-{}", self.next));
+            let item = Bytes::from(format!("word-{}", self.next));
             self.next += 1;
-            match running.group.propose(Word(word.clone())).await {
-                Ok(_) => self.acknowledged.push(word),
+            match running.group.propose(Item(item.clone())).await {
+                Ok(_) => self.acknowledged.push(item),
                 Err(_) => {
-                    self.unknown.insert(word);
+                    self.unknown.insert(item);
                     return;
                 }
             }
@@ -170,9 +179,9 @@ impl Promised {
 
     /// Everything acknowledged is there in order, and nothing but that and what is unknown; once each.
     fn check(&self, found: &[Bytes]) -> Result<(), String> {
-        let surely: Vec<_> = found.iter().filter(|word| !self.unknown.contains(*word)).cloned().collect();
-        if surely != self.acknowledged {
-            return Err(format!("{} words acknowledged, {} found", self.acknowledged.len(), surely.len()));
+        let definite: Vec<_> = found.iter().filter(|item| !self.unknown.contains(*item)).cloned().collect();
+        if definite != self.acknowledged {
+            return Err(format!("{} words acknowledged, {} found", self.acknowledged.len(), definite.len()));
         }
         let distinct: BTreeSet<_> = found.iter().collect();
         (distinct.len() == found.len()).then_some(()).ok_or_else(|| "a word is there twice".to_owned())
@@ -180,18 +189,18 @@ impl Promised {
 }
 
 /// Writes, crashes in the middle of something, starts again: so many times. The first broken promise, if any.
-async fn crash_often(disk: SimDisk, seed: u64, lying: bool, times: usize) -> Result<(), String> {
+async fn crash_repeatedly(disk: SimDisk, seed: u64, fake_fsync: bool, times: usize) -> Result<(), String> {
     let rng = Rng::new(seed);
-    disk.set_faults(DiskFaults { sync_ms: (0, 3), lying, ..DiskFaults::default() });
-    let mut promised = Promised::default();
+    disk.set_faults(DiskFaults { sync_ms: (0, 3), fake_fsync, ..DiskFaults::default() });
+    let mut oracle = WriteOracle::default();
     for _ in 0..times {
         disk.fence_after(rng.range(5, 900));
-        if let Ok(running) = Running::start(&disk).await {
+        if let Ok(running) = RunningNode::start(&disk).await {
             disk.fence_after(rng.range(1, 300));
-            if running.leads().await {
+            if running.wait_for_leadership().await {
                 let found = running.group.read(()).await;
-                found.map_or(Ok(()), |found| promised.check(&found))?;
-                promised.write(&running, 60).await;
+                found.map_or(Ok(()), |found| oracle.check(&found))?;
+                oracle.write(&running, 60).await;
             }
             disk.fence();
             running.crash().await;
@@ -201,132 +210,132 @@ async fn crash_often(disk: SimDisk, seed: u64, lying: bool, times: usize) -> Res
             false => disk.kill(),
         }
     }
-    let running = Running::start(&disk).await.map_err(|error| error.to_string())?;
-    let leads = running.leads().await;
-    let found = if leads {
+    let running = RunningNode::start(&disk).await.map_err(|error| error.to_string())?;
+    let is_leader = running.wait_for_leadership().await;
+    let found = if is_leader {
         running.group.read(()).await.map_err(|error| error.to_string())
     } else {
         Err("no leader".to_owned())
     };
     running.crash().await;
-    if promised.acknowledged.is_empty() {
+    if oracle.acknowledged.is_empty() {
         return Err("nothing was ever acknowledged".to_owned());
     }
-    promised.check(&found?)
+    oracle.check(&found?)
 }
 
-fn disk_dice(seed: u64) -> Rng {
+fn disk_rng(seed: u64) -> Rng {
     Rng::new(seed).fork("disk", 1)
 }
 
 /// The seeds to try; more of them, or one, with `FLOTILLA_DISK_SEEDS=first..last`.
 fn seeds() -> std::ops::Range<u64> {
-    let given = std::env::var("FLOTILLA_DISK_SEEDS").ok();
-    let range = given.as_deref().and_then(|text| text.split_once(".."));
+    let env_value = std::env::var("FLOTILLA_DISK_SEEDS").ok();
+    let range = env_value.as_deref().and_then(|text| text.split_once(".."));
     let range = range.and_then(|(first, last)| Some(first.parse().ok()?..last.parse().ok()?));
     range.unwrap_or(0..16)
 }
 
 #[test]
-fn crashes_at_any_operation_lose_nothing_that_was_promised() {
+fn crash_at_any_operation_loses_no_acked_write() {
     // 1036: an old snapshot came back, empty, after the one that replaced it had been forgotten.
     for seed in seeds().chain([1036]) {
-        let disk = SimDisk::new(disk_dice(seed));
-        let outcome = runtime().block_on(crash_often(disk, seed, false, 12));
+        let disk = SimDisk::new(disk_rng(seed));
+        let outcome = runtime().block_on(crash_repeatedly(disk, seed, false, 12));
         assert_eq!(outcome, Ok(()), "seed {seed}");
     }
 }
 
 #[test]
-fn crashes_at_any_operation_lose_nothing_on_rocksdb() {
+fn crash_at_any_operation_loses_no_acked_write_on_rocksdb() {
     for seed in seeds().take(3) {
-        let disk = SimDisk::on_rocks(disk_dice(seed));
-        let outcome = runtime().block_on(crash_often(disk, seed, false, 8));
+        let disk = SimDisk::on_rocksdb(disk_rng(seed));
+        let outcome = runtime().block_on(crash_repeatedly(disk, seed, false, 8));
         assert_eq!(outcome, Ok(()), "seed {seed}");
     }
 }
 
 #[test]
-fn a_disk_that_lies_is_found_out() {
-    let lies = |seed: u64| crash_often(SimDisk::new(disk_dice(seed)), seed, true, 12);
-    let caught = seeds().filter(|seed| runtime().block_on(lies(*seed)).is_err());
+fn fake_fsync_is_detected() {
+    let run_with_fake_fsync = |seed: u64| crash_repeatedly(SimDisk::new(disk_rng(seed)), seed, true, 12);
+    let caught = seeds().filter(|seed| runtime().block_on(run_with_fake_fsync(*seed)).is_err());
     let caught = caught.count() as u64;
     let count = seeds().end - seeds().start;
     assert!(caught > count / 2, "{caught} of {count} seeds");
 }
 
 /// A disk with some hundred words, its node stopped by a kill.
-async fn filled(seed: u64) -> (SimDisk, Promised) {
+async fn filled_disk(seed: u64) -> (SimDisk, WriteOracle) {
     let disk = SimDisk::new(Rng::new(seed));
-    let running = Running::start(&disk).await.expect("a new disk");
-    assert!(running.leads().await);
-    let mut promised = Promised::default();
-    promised.write(&running, 150).await;
-    assert_eq!(promised.acknowledged.len(), 150);
+    let running = RunningNode::start(&disk).await.expect("a new disk");
+    assert!(running.wait_for_leadership().await);
+    let mut oracle = WriteOracle::default();
+    oracle.write(&running, 150).await;
+    assert_eq!(oracle.acknowledged.len(), 150);
     disk.fence();
     running.crash().await;
     disk.kill();
-    (disk, promised)
+    (disk, oracle)
 }
 
 /// Whether the damage was noticed: at the start, or by a replica that stops. What is answered must be right.
-async fn noticed(disk: &SimDisk, promised: &Promised) -> Result<bool, String> {
-    let Ok(running) = Running::start(disk).await else { return Ok(true) };
-    let mut noticed = !running.leads().await;
-    if !noticed {
+async fn is_corruption_detected(disk: &SimDisk, oracle: &WriteOracle) -> Result<bool, String> {
+    let Ok(running) = RunningNode::start(disk).await else { return Ok(true) };
+    let mut detected = !running.wait_for_leadership().await;
+    if !detected {
         match running.group.read(()).await {
-            Ok(found) => promised.check(&found)?,
+            Ok(found) => oracle.check(&found)?,
             Err(_) => {
-                noticed = true;
+                detected = true;
                 let stopped = tokio::time::timeout(Duration::from_secs(60), running.group.stopped()).await;
                 stopped.map_err(|_| "a replica with rows that cannot be read goes on".to_owned())?;
             }
         }
     }
     running.crash().await;
-    Ok(noticed)
+    Ok(detected)
 }
 
 /// Damages a file of the kind once for each seed; how many seeds noticed. Panics if wrong answers were given.
-fn rotten(target: Target) -> u64 {
-    let rot = |seed: &u64| {
-        let (disk, promised) = runtime().block_on(filled(*seed));
-        let what = match seed % 2 {
-            0 => disk.rot(target),
-            _ => disk.truncate(target),
+fn count_detected_corruptions(kind: FileKind) -> u64 {
+    let is_detected = |seed: &u64| {
+        let (disk, oracle) = runtime().block_on(filled_disk(*seed));
+        let description = match seed % 2 {
+            0 => disk.flip_bit(kind),
+            _ => disk.truncate(kind),
         };
-        let what = what.expect("there is such a file");
-        let noticed = runtime().block_on(noticed(&disk, &promised));
-        noticed.unwrap_or_else(|error| panic!("{target:?}, seed {seed}, {what}: {error}"))
+        let description = description.expect("there is such a file");
+        let detected = runtime().block_on(is_corruption_detected(&disk, &oracle));
+        detected.unwrap_or_else(|error| panic!("{kind:?}, seed {seed}, {description}: {error}"))
     };
-    seeds().filter(rot).count() as u64
+    seeds().filter(is_detected).count() as u64
 }
 
 #[test]
-fn rot_is_noticed_or_harmless_and_never_believed() {
+fn corruption_is_detected_or_harmless() {
     let all = seeds().end - seeds().start;
-    assert_eq!(rotten(Target::Identity), all);
-    assert!(rotten(Target::Log) > all / 3);
-    assert!(rotten(Target::Data) > all / 3);
-    assert!(rotten(Target::Snapshot) > all / 4);
+    assert_eq!(count_detected_corruptions(FileKind::Identity), all);
+    assert!(count_detected_corruptions(FileKind::Log) > all / 3);
+    assert!(count_detected_corruptions(FileKind::Data) > all / 3);
+    assert!(count_detected_corruptions(FileKind::Snapshot) > all / 4);
     // One of two slots may go, and most of its bytes mean nothing.
-    rotten(Target::Mark);
+    count_detected_corruptions(FileKind::SyncMarker);
 }
 
 #[test]
-fn an_older_image_is_believed_by_the_disk_alone_and_an_empty_one_is_a_new_disk() {
+fn old_image_opens_cleanly_and_empty_image_gets_new_disk_id() {
     runtime().block_on(async {
-        let (disk, promised) = filled(1).await;
+        let (disk, oracle) = filled_disk(1).await;
         let old = disk.image();
-        let running = Running::start(&disk).await.expect("starts");
-        assert!(running.leads().await);
-        running.group.propose(Word("later".into())).await.expect("a write");
+        let running = RunningNode::start(&disk).await.expect("starts");
+        assert!(running.wait_for_leadership().await);
+        running.group.propose(Item("later".into())).await.expect("a write");
         running.crash().await;
         disk.set_image(old);
         // No checksum can tell: only the cluster can, by its directory and by the other replicas.
-        assert_eq!(noticed(&disk, &promised).await, Ok(false));
+        assert_eq!(is_corruption_detected(&disk, &oracle).await, Ok(false));
         let before = *Store::open(options(disk.open()), &environment()).expect("opens").identity();
-        disk.set_image(super::Image::default());
+        disk.set_image(super::DiskImage::default());
         let env = Environment::real();
         let after = *Store::open(options(disk.open()), &env).expect("opens").identity();
         assert_ne!(before.disk, after.disk);
@@ -334,31 +343,33 @@ fn an_older_image_is_believed_by_the_disk_alone_and_an_empty_one_is_a_new_disk()
 }
 
 #[test]
-fn a_destroyed_replica_stays_destroyed() {
+fn destroyed_replica_stays_destroyed_after_power_cut() {
     for seed in 0..30 {
         runtime().block_on(async {
-            let (disk, _) = filled(seed).await;
+            let (disk, _) = filled_disk(seed).await;
             let env = environment();
             let store = Store::open(options(disk.open()), &env).expect("opens");
             assert_eq!(store.replicas().expect("a list"), [REPLICA]);
             store.destroy_replica(REPLICA).await.expect("destroyed");
             drop(store);
             disk.power_cut();
-            let again = Store::open(options(disk.open()), &env).expect("opens");
-            assert!(again.replicas().expect("a list").is_empty());
-            assert!(again.is_destroyed(REPLICA).expect("a note"), "seed {seed}");
-            drop(again);
-            let made =
-                Running::start(&disk).await.err().expect("an empty replica would have forgotten its vote");
-            assert!(matches!(made, StoreError::Destroyed(REPLICA)), "{made}");
-            let there = disk.image().all_files().into_iter().any(|(path, _)| path.starts_with("/node/data"));
-            assert!(!there, "seed {seed}: rows that nobody will ever remove");
+            let reopened = Store::open(options(disk.open()), &env).expect("opens");
+            assert!(reopened.replicas().expect("a list").is_empty());
+            assert!(reopened.is_destroyed(REPLICA).expect("a note"), "seed {seed}");
+            drop(reopened);
+            let error = RunningNode::start(&disk)
+                .await
+                .err()
+                .expect("an empty replica would have forgotten its vote");
+            assert!(matches!(error, StoreError::Destroyed(REPLICA)), "{error}");
+            let exists = disk.image().all_files().into_iter().any(|(path, _)| path.starts_with("/node/data"));
+            assert!(!exists, "seed {seed}: rows that nobody will ever remove");
         });
     }
 }
 
 #[test]
-fn a_full_or_failing_disk_stops_the_replica_and_promises_nothing() {
+fn full_or_failing_disk_stops_replica_without_ack() {
     let failing = [
         DiskFaults { full: true, ..DiskFaults::default() },
         DiskFaults { write_errors_permille: 1000, ..DiskFaults::default() },
@@ -366,38 +377,38 @@ fn a_full_or_failing_disk_stops_the_replica_and_promises_nothing() {
     ];
     for faults in failing {
         runtime().block_on(async {
-            let (disk, mut promised) = filled(2).await;
-            let running = Running::start(&disk).await.expect("starts");
-            assert!(running.leads().await);
+            let (disk, mut oracle) = filled_disk(2).await;
+            let running = RunningNode::start(&disk).await.expect("starts");
+            assert!(running.wait_for_leadership().await);
             disk.set_faults(faults.clone());
-            promised.write(&running, 1).await;
-            assert_eq!(promised.unknown.len(), 1, "{faults:?}");
+            oracle.write(&running, 1).await;
+            assert_eq!(oracle.unknown.len(), 1, "{faults:?}");
             disk.set_faults(DiskFaults::default());
             running.group.stopped().await;
             running.crash().await;
             disk.power_cut();
-            assert_eq!(noticed(&disk, &promised).await, Ok(false), "{faults:?}");
+            assert_eq!(is_corruption_detected(&disk, &oracle).await, Ok(false), "{faults:?}");
         });
     }
 }
 
 #[test]
-fn a_stall_holds_acknowledgements_back_and_nothing_else() {
+fn disk_stall_only_delays_acks() {
     runtime().block_on(async {
-        let (disk, _) = filled(3).await;
-        let running = Running::start(&disk).await.expect("starts");
-        assert!(running.leads().await);
+        let (disk, _) = filled_disk(3).await;
+        let running = RunningNode::start(&disk).await.expect("starts");
+        assert!(running.wait_for_leadership().await);
         disk.set_faults(DiskFaults { stalled: true, ..DiskFaults::default() });
-        let write = running.group.propose(Word("slow".into()));
+        let write = running.group.propose(Item("slow".into()));
         assert!(tokio::time::timeout(Duration::from_secs(2), write).await.is_err());
         disk.set_faults(DiskFaults::default());
-        running.group.propose(Word("quick".into())).await.expect("it goes on");
+        running.group.propose(Item("quick".into())).await.expect("it goes on");
         running.crash().await;
     });
 }
 
 #[test]
-fn the_log_recovers_up_to_the_first_bad_record_and_a_zombie_touches_nothing() {
+fn log_recovers_to_first_bad_record_and_fenced_handle_fails() {
     let disk = SimDisk::new(Rng::new(4));
     let batch = |n: u8| {
         let mut batch = WriteBatch::default();
@@ -418,7 +429,7 @@ fn the_log_recovers_up_to_the_first_bad_record_and_a_zombie_touches_nothing() {
     let (_, wal) = wal.expect("a wal");
     let mut image = image;
     // In the third of five records.
-    image.flip(wal, 8 * (image.bytes(wal).len() as u64 / 2));
+    image.flip_bit(wal, 8 * (image.bytes(wal).len() as u64 / 2));
     drop(new);
     disk.set_image(image);
     let log = disk.open().open_log("/log".as_ref()).expect("opens");
@@ -432,11 +443,11 @@ fn the_log_recovers_up_to_the_first_bad_record_and_a_zombie_touches_nothing() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_disk() {
+fn disk_is_deterministic_per_seed() {
     let run = |seed| {
         runtime().block_on(async {
-            let disk = filled(seed).await.0;
-            disk.counts()
+            let disk = filled_disk(seed).await.0;
+            disk.stats()
         })
     };
     assert_eq!(run(5), run(5));
@@ -444,7 +455,7 @@ fn the_same_seed_gives_the_same_disk() {
 }
 
 #[test]
-fn removed_files_do_not_stay_in_memory() {
+fn removed_files_are_freed() {
     const MEGABYTE: usize = 1 << 20;
     let disk = SimDisk::new(Rng::new(1));
     let (node, path, root) = (disk.open(), Path::new("/table"), Path::new("/"));
@@ -457,6 +468,6 @@ fn removed_files_do_not_stay_in_memory() {
         files.remove_file(path).expect("it is there");
         files.sync_dir(root).expect("a sound disk");
     }
-    let remembered = disk.image().remembered();
-    assert!(remembered < 20 * MEGABYTE, "{remembered} bytes of files that are gone");
+    let retained = disk.image().retained_bytes();
+    assert!(retained < 20 * MEGABYTE, "{retained} bytes of files that are gone");
 }

@@ -13,16 +13,16 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-use super::arrive::Whole;
-use super::messages::Sent;
+use super::message_log::LoggedMessage;
+use super::receive::BufferedResponse;
 use super::state::{Server, SimNet};
-use super::{MachineId, relay};
+use super::{HostId, streaming};
 
 /// How long a connection may take to come about.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Methods with a stream on at least one side; everything else is unary.
-const STREAMS: [&str; 7] = [
+const STREAMING_METHODS: [&str; 7] = [
     "StreamAppend",
     "StreamHeartbeats",
     "InstallSnapshot",
@@ -36,42 +36,42 @@ const STREAMS: [&str; 7] = [
 #[derive(Clone)]
 pub(super) struct Caller {
     pub net: Arc<SimNet>,
-    pub machine: MachineId,
+    pub host: HostId,
     pub alive: CancellationToken,
     pub address: Arc<str>,
 }
 
 /// The ends of one call, and its place in the network's list. Kept by everything that carries its frames.
-pub(super) struct Ends {
+pub(super) struct Connection {
     pub net: Arc<SimNet>,
     pub id: u64,
-    pub client: MachineId,
-    pub server: MachineId,
+    pub client: HostId,
+    pub server: HostId,
     pub broken: CancellationToken,
     pub method: Arc<str>,
 }
 
-impl Drop for Ends {
+impl Drop for Connection {
     fn drop(&mut self) {
-        self.net.end(self.id);
+        self.net.close_call(self.id);
     }
 }
 
-impl Ends {
+impl Connection {
     /// Waits until a frame may pass; an error if the connection breaks before that.
-    pub async fn pass(&self, to_server: bool) -> Result<(), CallError> {
+    pub async fn wait_deliverable(&self, to_server: bool) -> Result<(), CallError> {
         tokio::select! {
             biased;
-            () = self.broken.cancelled() => Err(reset()),
-            () = self.may_pass(to_server) => Ok(()),
+            () = self.broken.cancelled() => Err(reset_error()),
+            () = self.wait_unblocked(to_server) => Ok(()),
         }
     }
 
     /// The same for whoever looks out for a broken connection already.
-    pub async fn may_pass(&self, to_server: bool) {
+    pub async fn wait_unblocked(&self, to_server: bool) {
         match to_server {
-            true => self.net.pass(self.id, self.client, self.server).await,
-            false => self.net.pass(self.id, self.server, self.client).await,
+            true => self.net.wait_unblocked(self.id, self.client, self.server).await,
+            false => self.net.wait_unblocked(self.id, self.server, self.client).await,
         }
     }
 
@@ -84,46 +84,46 @@ impl Ends {
     }
 
     /// Something of this call arrived.
-    pub fn arrived(&self, to_server: bool, sent_ns: u64, data: &[u8]) {
+    pub fn record_arrival(&self, to_server: bool, sent_ns: u64, data: &[u8]) {
         if &*self.method == "CommandStream" {
-            self.net.writes.arrived(self.id, to_server, data);
+            self.net.writes.on_frame(self.id, to_server, data);
         }
         let arrow = if to_server { ">" } else { "<" };
         let Self { client, server, method, .. } = self;
         let (bytes, crc) = (data.len(), crc32c::crc32c(data));
-        self.net.trace.note(&(client, arrow, server, method, bytes, crc));
-        self.remember(to_server, sent_ns, Some(self.net.trace.now_ns()), bytes);
+        self.net.trace.record(&(client, arrow, server, method, bytes, crc));
+        self.record(to_server, sent_ns, Some(self.net.trace.now_ns()), bytes);
     }
 
     /// Keeps a message for the record.
-    fn remember(&self, to_server: bool, sent_ns: u64, arrived_ns: Option<u64>, bytes: usize) {
-        let node = |machine: MachineId| if machine >= super::CLIENTS { 0 } else { machine };
+    fn record(&self, to_server: bool, sent_ns: u64, arrived_ns: Option<u64>, bytes: usize) {
+        let node = |host: HostId| if host >= super::FIRST_CLIENT_HOST { 0 } else { host };
         let (from, to) = if to_server { (self.client, self.server) } else { (self.server, self.client) };
         let (from, to, method) = (node(from), node(to), self.method.clone());
-        let message = Sent { sent_ns, arrived_ns, from, to, method, is_request: to_server, bytes };
-        self.net.messages.remember(message);
+        let message = LoggedMessage { sent_ns, arrived_ns, from, to, method, is_request: to_server, bytes };
+        self.net.messages.record(message);
     }
 }
 
-pub(super) fn reset() -> CallError {
+pub(super) fn reset_error() -> CallError {
     CallError(std::io::Error::from(std::io::ErrorKind::ConnectionReset).into())
 }
 
-fn refused() -> CallError {
+fn refused_error() -> CallError {
     CallError(std::io::Error::from(std::io::ErrorKind::ConnectionRefused).into())
 }
 
-fn unconnected() -> CallError {
+fn connect_timeout_error() -> CallError {
     CallError(tonic::ConnectError(std::io::Error::from(std::io::ErrorKind::TimedOut).into()).into())
 }
 
 impl Caller {
     /// The call, within the deadline that its caller set.
     pub async fn call(self, request: Request<Body>) -> Result<Response<Body>, CallError> {
-        match deadline(&request) {
+        match grpc_timeout(&request) {
             None => self.connect_and_call(request).await,
             Some(wait) => match timeout(wait, self.connect_and_call(request)).await {
-                Ok(answer) => answer,
+                Ok(result) => result,
                 Err(_) => Err(CallError(tonic::Status::cancelled("Timeout expired").into())),
             },
         }
@@ -133,29 +133,29 @@ impl Caller {
         if self.alive.is_cancelled() {
             // A dead process calls nobody; whoever still runs here must neither spin nor learn anything.
             sleep(CONNECT_TIMEOUT).await;
-            return Err(reset());
+            return Err(reset_error());
         }
         let server = self.connect().await?;
         let broken = CancellationToken::new();
-        let id = self.net.begin(self.machine, server.machine, broken.clone());
+        let id = self.net.open_call(self.host, server.host, broken.clone());
         let method: Arc<str> = request.uri().path().rsplit('/').next().unwrap_or_default().into();
-        let streams = STREAMS.contains(&&*method);
+        let is_streaming = STREAMING_METHODS.contains(&&*method);
         let net = self.net.clone();
-        let ends = Arc::new(Ends { net, id, client: self.machine, server: server.machine, broken, method });
-        match streams {
-            true => relay::stream(ends, server, request).await,
-            false => unary(ends, server, request).await,
+        let conn = Arc::new(Connection { net, id, client: self.host, server: server.host, broken, method });
+        match is_streaming {
+            true => streaming::stream(conn, server, request).await,
+            false => unary(conn, server, request).await,
         }
     }
 
     /// Finds who listens. A machine behind a block does not answer; one that is down refuses.
     async fn connect(&self) -> Result<Server, CallError> {
-        let to = machine_at(&self.address);
+        let to = host_at(&self.address);
         let connected = timeout(CONNECT_TIMEOUT, async {
             // The way there and, often, the way back: an old connection needs only the first.
-            let ways = [(self.machine, to), (to, self.machine)];
+            let directions = [(self.host, to), (to, self.host)];
             let needed = if self.net.rng.permille(500) { 2 } else { 1 };
-            while !ways[..needed].iter().all(|(from, to)| self.net.may_send(*from, *to)) {
+            while !directions[..needed].iter().all(|(from, to)| self.net.can_send(*from, *to)) {
                 sleep(Duration::from_millis(50)).await;
             }
             self.net.server(&self.address)
@@ -163,20 +163,20 @@ impl Caller {
         match connected.await {
             Ok(Some(server)) => Ok(server),
             Ok(None) => {
-                sleep(self.net.latency(self.machine, to) * 2).await;
+                sleep(self.net.latency(self.host, to) * 2).await;
                 self.net.count("refused");
-                Err(refused())
+                Err(refused_error())
             }
             Err(_) => {
                 self.net.count("connect_timeout");
-                Err(unconnected())
+                Err(connect_timeout_error())
             }
         }
     }
 }
 
 /// The machine that an address belongs to, as [`super::address`] makes them.
-fn machine_at(address: &str) -> MachineId {
+fn host_at(address: &str) -> HostId {
     let host = address.split(':').next().unwrap_or_default();
     let mut parts = host.rsplit('.').map(|part| part.parse::<u64>().unwrap_or(0));
     let (low, high) = (parts.next().unwrap_or(0), parts.next().unwrap_or(0));
@@ -184,7 +184,7 @@ fn machine_at(address: &str) -> MachineId {
 }
 
 /// gRPC's `grpc-timeout`: a number and a unit.
-fn deadline(request: &Request<Body>) -> Option<Duration> {
+fn grpc_timeout(request: &Request<Body>) -> Option<Duration> {
     let text = request.headers().get("grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at(text.len().checked_sub(1)?);
     let number: u64 = number.parse().ok()?;
@@ -199,88 +199,92 @@ fn deadline(request: &Request<Body>) -> Option<Duration> {
 }
 
 /// A call with one message each way: each may be lost, and the first may arrive twice.
-async fn unary(ends: Arc<Ends>, server: Server, request: Request<Body>) -> Result<Response<Body>, CallError> {
+async fn unary(
+    conn: Arc<Connection>,
+    server: Server,
+    request: Request<Body>,
+) -> Result<Response<Body>, CallError> {
     let (parts, body) = request.into_parts();
     let data = body.collect().await.map_err(|status| CallError(status.into()))?.to_bytes();
-    let sent_ns = ends.net.trace.now_ns();
-    sleep(ends.latency(true)).await;
-    ends.pass(true).await?;
-    if ends.net.loses(ends.client, ends.server, false) {
-        return lost(&ends, true, sent_ns).await;
+    let sent_ns = conn.net.trace.now_ns();
+    sleep(conn.latency(true)).await;
+    conn.wait_deliverable(true).await?;
+    if conn.net.should_drop(conn.client, conn.server, false) {
+        return drop_message(&conn, true, sent_ns).await;
     }
-    if ends.net.doubles() {
-        again(ends.clone(), server.clone(), parts.clone(), data.clone());
+    if conn.net.should_duplicate() {
+        send_duplicate(conn.clone(), server.clone(), parts.clone(), data.clone());
     }
-    ends.arrived(true, sent_ns, &data);
-    let mut served = Serving(serve(server, Request::from_parts(parts, Body::new(Full::new(data)))));
+    conn.record_arrival(true, sent_ns, &data);
+    let mut served = AbortOnDrop(serve(server, Request::from_parts(parts, Body::new(Full::new(data)))));
     let reply = tokio::select! {
         biased;
-        () = ends.broken.cancelled() => return Err(reset()),
+        () = conn.broken.cancelled() => return Err(reset_error()),
         reply = &mut served.0 => reply,
     };
     // A server that died while it worked says nothing; the network will notice.
     let Ok(Some(reply)) = reply else {
-        ends.broken.cancelled().await;
-        return Err(reset());
+        conn.broken.cancelled().await;
+        return Err(reset_error());
     };
-    let sent_ns = ends.net.trace.now_ns();
-    sleep(ends.latency(false)).await;
-    ends.pass(false).await?;
-    if ends.net.loses(ends.server, ends.client, true) {
-        return lost(&ends, false, sent_ns).await;
+    let sent_ns = conn.net.trace.now_ns();
+    sleep(conn.latency(false)).await;
+    conn.wait_deliverable(false).await?;
+    if conn.net.should_drop(conn.server, conn.client, true) {
+        return drop_message(&conn, false, sent_ns).await;
     }
-    ends.arrived(false, sent_ns, reply.data());
+    conn.record_arrival(false, sent_ns, reply.data());
     Ok(reply.into_response())
 }
 
 /// A message that never arrives: the caller waits until its connection breaks, or until it gives up.
-async fn lost(ends: &Ends, to_server: bool, sent_ns: u64) -> Result<Response<Body>, CallError> {
-    ends.net.count(if to_server { "lost_request" } else { "lost_reply" });
-    ends.remember(to_server, sent_ns, None, 0);
-    let wait = ends.net.rng.millis(20, 6_000);
+async fn drop_message(conn: &Connection, to_server: bool, sent_ns: u64) -> Result<Response<Body>, CallError> {
+    conn.net.count(if to_server { "lost_request" } else { "lost_reply" });
+    conn.record(to_server, sent_ns, None, 0);
+    let wait = conn.net.rng.millis(20, 6_000);
     tokio::select! {
-        () = ends.broken.cancelled() => {}
+        () = conn.broken.cancelled() => {}
         () = sleep(wait) => {}
     }
-    Err(reset())
+    Err(reset_error())
 }
 
 /// The same request again, a little later or, as one that lay in a stopped machine's buffers, a lot; nobody waits for its reply.
-fn again(ends: Arc<Ends>, server: Server, parts: http::request::Parts, data: Bytes) {
-    let wait = ends.net.latency(ends.client, ends.server) + ends.net.late_again();
+fn send_duplicate(conn: Arc<Connection>, server: Server, parts: http::request::Parts, data: Bytes) {
+    let wait = conn.net.latency(conn.client, conn.server) + conn.net.duplicate_delay();
     tokio::spawn(async move {
-        let sent_ns = ends.net.trace.now_ns();
+        let sent_ns = conn.net.trace.now_ns();
         sleep(wait).await;
-        if ends.pass(true).await.is_err() {
+        if conn.wait_deliverable(true).await.is_err() {
             return;
         }
-        ends.net.count("duplicated");
-        ends.arrived(true, sent_ns, &data);
+        conn.net.count("duplicated");
+        conn.record_arrival(true, sent_ns, &data);
         drop(serve(server, Request::from_parts(parts, Body::new(Full::new(data)))).await);
     });
 }
 
 /// Lets the server work on a request, in a task of its own, as long as it lives.
-fn serve(server: Server, request: Request<Body>) -> JoinHandle<Option<Whole>> {
-    let wait = deadline(&request).unwrap_or(Duration::from_secs(3600));
+fn serve(server: Server, request: Request<Body>) -> JoinHandle<Option<BufferedResponse>> {
+    let wait = grpc_timeout(&request).unwrap_or(Duration::from_secs(3600));
     let Server { routes, process, alive, .. } = server;
     process.spawn(async move {
         let work = timeout(wait, async {
             let response = routes.oneshot(request).await.ok()?;
-            Whole::collect(response).await
+            BufferedResponse::collect(response).await
         });
         tokio::select! {
             biased;
             () = alive.cancelled() => None,
-            whole = work => whole.ok().flatten(),
+            buffered = work => buffered.ok().flatten(),
         }
     })
 }
 
 /// A request that the caller no longer waits for ends at the server too, as HTTP/2 would have it.
-struct Serving(JoinHandle<Option<Whole>>);
+struct AbortOnDrop(JoinHandle<Option<BufferedResponse>>);
 
-impl Drop for Serving {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }

@@ -6,7 +6,7 @@ use flotilla_env::Rng;
 
 /// How the network behaves when nobody blocks it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Weather {
+pub struct LinkFaults {
     /// The shortest latency of a frame, in microseconds.
     pub latency_us_min: u64,
     /// The longest ordinary one.
@@ -25,9 +25,9 @@ pub struct Weather {
     pub reset_permyriad: u64,
 }
 
-impl Weather {
+impl LinkFaults {
     /// A quiet local network.
-    pub fn calm() -> Self {
+    pub fn none() -> Self {
         Self {
             latency_us_min: 100,
             latency_us_max: 1_000,
@@ -41,13 +41,13 @@ impl Weather {
     }
 
     /// How long a frame takes.
-    pub(super) fn latency(&self, rng: &Rng, slow: Duration) -> Duration {
-        let usual = rng.micros(self.latency_us_min, self.latency_us_max.max(self.latency_us_min));
+    pub(super) fn latency(&self, rng: &Rng, extra_delay: Duration) -> Duration {
+        let base = rng.micros(self.latency_us_min, self.latency_us_max.max(self.latency_us_min));
         let tail = match rng.permille(self.tail_permille) {
             // The square makes long waits rare and very long ones rarer.
             true => Duration::from_millis(self.tail_ms_max * rng.range(1, 100) * rng.range(1, 100) / 10_000),
             false => Duration::ZERO,
         };
-        usual + tail + slow
+        base + tail + extra_delay
     }
 }

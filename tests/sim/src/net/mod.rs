@@ -10,34 +10,34 @@
 //!   twice. Calls overtake each other freely.
 //! * A stream keeps its order and loses nothing but itself: a block holds its frames; what stays blocked breaks, some sooner
 //!   as keep-alive would, some only after long. After a cut each direction of each call carries on at a time of its own. What clients
-//!   wrote on it is kept ([`Writes`]), for somebody else to send again.
+//!   wrote on it is kept ([`WriteCapture`]), for somebody else to send again.
 //! * A machine that crashed is *fenced*: no frame of that life arrives any more, in either direction; its peers learn it at
 //!   once, as from a dying process, or by silence, as from a machine without power.
 //!
 //! Absent: bandwidth.
 
-mod arrive;
 mod call;
 mod delivery;
-mod messages;
-mod port;
-mod relay;
+mod endpoint;
+mod message_log;
+mod receive;
 mod state;
-mod writes;
+mod streaming;
+mod write_capture;
 
-pub use delivery::Weather;
-pub use messages::Messages;
-pub use port::Port;
-pub use state::{Counts, SimNet};
-pub use writes::Writes;
+pub use delivery::LinkFaults;
+pub use endpoint::HostNetwork;
+pub use message_log::MessageLog;
+pub use state::{NetCounters, SimNet};
+pub use write_capture::WriteCapture;
 
-/// A machine: nodes have their node ids, clients numbers from [`CLIENTS`] on.
-pub type MachineId = u64;
+/// A machine: nodes have their node ids, clients numbers from [`FIRST_CLIENT_HOST`] on.
+pub type HostId = u64;
 
 /// Where the numbers of clients begin.
-pub const CLIENTS: MachineId = 1000;
+pub const FIRST_CLIENT_HOST: HostId = 1000;
 
 /// The address of a node.
-pub fn address(node: MachineId) -> String {
+pub fn address(node: HostId) -> String {
     format!("10.0.{}.{}:7100", node / 250, node % 250 + 1)
 }

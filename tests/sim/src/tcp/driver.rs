@@ -7,106 +7,122 @@ use std::time::Duration;
 use flotilla_client::{Client, ClientOptions};
 use flotilla_env::failpoints::Failpoints;
 use flotilla_proto::ctrl_v1::NewGroup;
-use flotilla_workload::{AdminPlan, Admins, Load, Memory, Plan, Site, Stopwatch, last_reads};
+use flotilla_workload::{
+    AdminOptions, AdminWorkload, MemorySink, Stopwatch, Workload, WorkloadContext, WorkloadOptions,
+    final_reads,
+};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{NODES, Phase, SHARDS, Stage, address, elapsed_ns, environment};
-use crate::liveness::key_of;
-use crate::plan::admin_weights;
+use super::{NODES, RunPhase, SHARDS, SharedState, address, elapsed_ns, environment};
+use crate::liveness::key_in_shard;
+use crate::plan::random_admin_weights;
 use flotilla_env::Rng;
 
 /// How long a healed cluster may take for anything.
-const RECOVERY: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(100);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The numbers of the clients that are not the load's.
-const DIRECTOR: u64 = 900;
-const READERS: u64 = 910;
-const ADMINS: u64 = 500;
+const DRIVER_CLIENT: u64 = 900;
+const FIRST_READER_CLIENT: u64 = 910;
+const FIRST_ADMIN_CLIENT: u64 = 500;
 
 /// Goes through all phases; what goes wrong is noted on the stage.
-pub(super) async fn direct(stage: Arc<Stage>, record: Arc<Memory>, rng: Rng) {
+pub(super) async fn run(shared: Arc<SharedState>, history: Arc<MemorySink>, rng: Rng) {
     let endpoints: Vec<String> = (1..=NODES).map(address).collect();
-    let worlds = {
+    let env_factory = {
         let rng = rng.fork("clients", 0);
         move |number: u64| {
             environment(rng.fork("client", number).fork("at", elapsed_ns()), &Failpoints::none())
         }
     };
-    let site = Site::new(ClientOptions::new(endpoints), worlds, Stopwatch::start(), record);
-    if let Err(why) = phases(&stage, &site, &rng).await {
-        stage.violation("liveness", why);
+    let context =
+        WorkloadContext::new(ClientOptions::new(endpoints), env_factory, Stopwatch::start(), history);
+    if let Err(reason) = run_phases(&shared, &context, &rng).await {
+        shared.record_violation("liveness", reason);
     }
-    stage.enter(Phase::Healed);
+    shared.enter(RunPhase::Healed);
 }
 
-async fn phases(stage: &Arc<Stage>, site: &Site, rng: &Rng) -> Result<(), String> {
-    let client = timeout(RECOVERY, born(site)).await.map_err(|_| format!("no cluster after {RECOVERY:?}"))?;
-    let plan = Plan { clients: 6, crew: 3, seed: rng.range(0, u64::MAX - 1), ..Plan::default() };
-    let load = Load::start(plan, site);
+async fn run_phases(shared: &Arc<SharedState>, context: &WorkloadContext, rng: &Rng) -> Result<(), String> {
+    let client = timeout(RECOVERY_TIMEOUT, bootstrap(context))
+        .await
+        .map_err(|_| format!("no cluster after {RECOVERY_TIMEOUT:?}"))?;
+    let options = WorkloadOptions {
+        clients: 6,
+        workers_per_key: 3,
+        seed: rng.range(0, u64::MAX - 1),
+        ..WorkloadOptions::default()
+    };
+    let workload = Workload::start(options, context);
     let groups = vec![(1, vec![1, 2, 3]), (2, vec![1, 2, 3])];
-    let plan = AdminPlan {
+    let options = AdminOptions {
         seed: rng.range(0, u64::MAX - 1),
         admins: 1,
-        first: ADMINS,
+        first_client: FIRST_ADMIN_CLIENT,
         groups,
-        weights: admin_weights(rng),
-        ..AdminPlan::default()
+        weights: random_admin_weights(rng),
+        ..AdminOptions::default()
     };
-    let admins = Admins::start(plan, site);
-    stage.enter(Phase::Rage);
-    while stage.phase() != Phase::Healed {
-        sleep(PAUSE).await;
+    let admins = AdminWorkload::start(options, context);
+    shared.enter(RunPhase::Faults);
+    while shared.phase() != RunPhase::Healed {
+        sleep(POLL_INTERVAL).await;
     }
-    let stuck = |what: &'static str| move |_| format!("{what} does not end within {RECOVERY:?} of healing");
-    timeout(RECOVERY, admins.stop()).await.map_err(stuck("an administrator's call"))?;
-    load.more(20, RECOVERY).await.map_err(|stalled| stalled.to_string())?;
-    let done = timeout(RECOVERY, load.stop()).await.map_err(stuck("a client's call"))?;
-    stage.acked.store(done.ok, Ordering::SeqCst);
+    let stuck = |message: &'static str| {
+        move |_| format!("{message} does not end within {RECOVERY_TIMEOUT:?} of healing")
+    };
+    timeout(RECOVERY_TIMEOUT, admins.stop()).await.map_err(stuck("an administrator's call"))?;
+    workload.wait_for_acks(20, RECOVERY_TIMEOUT).await.map_err(|stalled| stalled.to_string())?;
+    let stats = timeout(RECOVERY_TIMEOUT, workload.stop()).await.map_err(stuck("a client's call"))?;
+    shared.acked.store(stats.ok, Ordering::SeqCst);
     for shard in 0..SHARDS {
-        let written = client.with_timeout(RECOVERY).put(key_of(shard, SHARDS), "last").await;
+        let written = client.with_timeout(RECOVERY_TIMEOUT).put(key_in_shard(shard, SHARDS), "last").await;
         written.map_err(|error| format!("the last write to shard {shard}: {error}"))?;
     }
-    last_reads(site, READERS, done.keys, RECOVERY).await.map_err(|unread| unread.to_string())?;
-    equal_replicas(&client).await
+    final_reads(context, FIRST_READER_CLIENT, stats.keys, RECOVERY_TIMEOUT)
+        .await
+        .map_err(|error| error.to_string())?;
+    wait_for_equal_digests(&client).await
 }
 
 /// Waits until the cluster knows all its nodes, and lets two groups join.
-async fn born(site: &Site) -> Client {
+async fn bootstrap(context: &WorkloadContext) -> Client {
     let client = loop {
-        match Box::pin(site.connect(DIRECTOR)).await {
+        match Box::pin(context.connect(DRIVER_CLIENT)).await {
             Ok(client) => break client,
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(POLL_INTERVAL).await,
         }
     };
-    let known = async || client.admin().directory().await.map_or(0, |known| known.nodes.len() as u64);
-    while known().await < NODES {
-        sleep(PAUSE).await;
+    let registered =
+        async || client.admin().registry().await.map_or(0, |registered| registered.nodes.len() as u64);
+    while registered().await < NODES {
+        sleep(POLL_INTERVAL).await;
     }
     let groups = || (1..=2).map(|gid| NewGroup { gid, nodes: (1..=NODES).collect() }).collect();
     while client.admin().join(groups()).await.is_err() {
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     client
 }
 
 /// Waits until every group's replicas hold the same at the same index.
-async fn equal_replicas(client: &Client) -> Result<(), String> {
-    let until = Instant::now() + RECOVERY;
+async fn wait_for_equal_digests(client: &Client) -> Result<(), String> {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        let mut differs = None;
+        let mut mismatch = None;
         for gid in 0..=2 {
             let digests = client.digests(gid).await;
             let all: Vec<_> =
-                digests.iter().map(|digest| (digest.node, digest.answer.as_ref().ok())).collect();
+                digests.iter().map(|digest| (digest.node, digest.response.as_ref().ok())).collect();
             let equal = all.windows(2).all(|pair| pair[0].1 == pair[1].1);
-            if all.len() < NODES as usize || !equal || all.iter().any(|(_, answer)| answer.is_none()) {
-                differs = Some(format!("group {gid}: replicas differ or do not answer: {all:?}"));
+            if all.len() < NODES as usize || !equal || all.iter().any(|(_, response)| response.is_none()) {
+                mismatch = Some(format!("group {gid}: replicas differ or do not answer: {all:?}"));
             }
         }
-        match differs {
+        match mismatch {
             None => return Ok(()),
-            Some(why) if Instant::now() > until => return Err(why),
-            Some(_) => sleep(PAUSE).await,
+            Some(reason) if Instant::now() > deadline => return Err(reason),
+            Some(_) => sleep(POLL_INTERVAL).await,
         }
     }
 }

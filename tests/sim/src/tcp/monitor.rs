@@ -4,37 +4,37 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use flotilla_checker::history::{Event, Line, View};
+use flotilla_checker::history::{Event, HistoryLine, NodeView};
 use flotilla_checker::invariants::Invariants;
 use flotilla_node::Node;
-use flotilla_workload::{Memory, Sink as _};
+use flotilla_workload::{HistorySink as _, MemorySink};
 use parking_lot::Mutex;
 
-use super::{Stage, elapsed_ns};
+use super::{SharedState, elapsed_ns};
 use crate::observe;
 
 /// Between two looks at a node.
-pub(super) const INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Whoever looks.
-pub(super) struct Watch {
-    stage: Arc<Stage>,
-    record: Arc<Memory>,
+pub(super) struct Monitor {
+    shared: Arc<SharedState>,
+    history: Arc<MemorySink>,
     invariants: Mutex<Invariants>,
 }
 
-impl Watch {
+impl Monitor {
     /// Has not looked yet.
-    pub(super) fn new(stage: Arc<Stage>, record: Arc<Memory>) -> Self {
-        Self { stage, record, invariants: Mutex::default() }
+    pub(super) fn new(shared: Arc<SharedState>, history: Arc<MemorySink>) -> Self {
+        Self { shared, history, invariants: Mutex::default() }
     }
 
     /// A node begins a life: what it keeps in memory only may be older than before.
     pub(super) fn restarted(&self, id: u64) {
-        self.invariants.lock().restarted(id);
+        self.invariants.lock().on_restart(id);
         let at_ns = elapsed_ns();
         let name = "restarted".to_owned();
-        self.record.put(Line::Event(Event {
+        self.history.put(HistoryLine::Event(Event {
             at_ns,
             name,
             node: Some(id),
@@ -45,10 +45,11 @@ impl Watch {
     }
 
     /// Looks at a node.
-    pub(super) fn look(&self, id: u64, node: &Node) {
-        let view = View { at_ns: elapsed_ns(), node: id, replicas: Some(observe::replicas(node, true)) };
-        self.stage.looks.fetch_add(1, Ordering::SeqCst);
-        self.stage.violations.lock().extend(self.invariants.lock().see(&view));
-        self.record.put(Line::View(view));
+    pub(super) fn poll(&self, id: u64, node: &Node) {
+        let view =
+            NodeView { at_ns: elapsed_ns(), node: id, replicas: Some(observe::replica_views(node, true)) };
+        self.shared.polls.fetch_add(1, Ordering::SeqCst);
+        self.shared.violations.lock().extend(self.invariants.lock().observe(&view));
+        self.history.put(HistoryLine::View(view));
     }
 }

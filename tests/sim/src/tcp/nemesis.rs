@@ -4,31 +4,31 @@ use std::time::Duration;
 
 use flotilla_checker::history;
 
-use super::net::writes;
-use super::{NODES, Phase, Stage, Stop, host, nanos};
+use super::net::write_count;
+use super::{GracefulStop, NODES, RunPhase, SharedState, host_name, nanos};
 use crate::disk::SimDisk;
-use crate::nemesis::happened;
+use crate::nemesis::evidence_of;
 use flotilla_env::Rng;
 
 /// How long a fault lasts at least and at most, and the rest after it, in milliseconds.
-const FAULT_MS: (u64, u64) = (200, 4_000);
-const REST_MS: (u64, u64) = (100, 3_000);
+const FAULT_DURATION_MS: (u64, u64) = (200, 4_000);
+const FAULT_INTERVAL_MS: (u64, u64) = (100, 3_000);
 /// How long a node may take to stop politely. Two hand-overs and the drain take some seconds at most.
-const STOP_MAX: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What goes wrong in a run.
-pub(super) struct Trouble {
+pub(super) struct FaultPlan {
     rng: Rng,
     /// How long there are faults.
-    pub lasts: Duration,
+    pub duration: Duration,
 }
 
-impl Trouble {
+impl FaultPlan {
     /// As the run's rng have it.
-    pub fn draw(rng: &Rng) -> Self {
+    pub fn random(rng: &Rng) -> Self {
         let rng = rng.fork("nemesis", 0);
-        let lasts = rng.millis(8_000, 20_000);
-        Self { rng, lasts }
+        let duration = rng.millis(8_000, 20_000);
+        Self { rng, duration }
     }
 }
 
@@ -47,45 +47,45 @@ enum Fault {
 
 impl Fault {
     /// Its class, and the nodes that it is about.
-    fn of(&self) -> (&'static str, Vec<u64>) {
+    fn kind_and_nodes(&self) -> (&'static str, Vec<u64>) {
         let number = |host: &String| host.strip_prefix('n')?.parse().ok();
         match self {
-            Self::Partition(one, other) | Self::OneWay(one, other) => {
-                ("partition", [one, other].into_iter().filter_map(number).collect())
+            Self::Partition(a, b) | Self::OneWay(a, b) => {
+                ("partition", [a, b].into_iter().filter_map(number).collect())
             }
-            Self::Held(one, other) => ("held", [one, other].into_iter().filter_map(number).collect()),
+            Self::Held(a, b) => ("held", [a, b].into_iter().filter_map(number).collect()),
             Self::Down(node, class) => (*class, vec![*node]),
         }
     }
 
     /// How often something was written so far on the links that it cuts.
-    fn written(&self, sim: &turmoil::Sim<'_>) -> u64 {
-        let (one, other, back) = match self {
-            Self::Partition(one, other) | Self::Held(one, other) => (one, other, true),
-            Self::OneWay(one, other) => (one, other, false),
+    fn write_count(&self, sim: &turmoil::Sim<'_>) -> u64 {
+        let (a, b, both_ways) = match self {
+            Self::Partition(a, b) | Self::Held(a, b) => (a, b, true),
+            Self::OneWay(a, b) => (a, b, false),
             Self::Down(..) => return 0,
         };
-        let (one, other) = (sim.lookup(&one[..]), sim.lookup(&other[..]));
-        writes(one, other) + if back { writes(other, one) } else { 0 }
+        let (a, b) = (sim.lookup(&a[..]), sim.lookup(&b[..]));
+        write_count(a, b) + if both_ways { write_count(b, a) } else { 0 }
     }
 }
 
 /// The fault that is there.
-struct Present {
+struct ActiveFault {
     fault: Fault,
     since: Duration,
     /// How often something had been written on its links before.
-    before: u64,
+    writes_before: u64,
 }
 
 /// Whoever makes the faults: one after the other.
 struct Nemesis<'a> {
-    stage: &'a Stage,
+    shared: &'a SharedState,
     disks: &'a [SimDisk],
     rng: &'a Rng,
-    present: Option<Present>,
+    active: Option<ActiveFault>,
     /// The node that was asked to stop, and when it must have.
-    leaving: Option<(u64, Duration)>,
+    stopping: Option<(u64, Duration)>,
     /// When the present fault ends, or another one begins.
     next: Duration,
     /// When there are no more.
@@ -95,118 +95,118 @@ struct Nemesis<'a> {
 /// Drives the simulation to its end, with faults while the stage says so.
 pub(super) fn run(
     sim: &mut turmoil::Sim<'_>,
-    stage: &Stage,
+    shared: &SharedState,
     disks: &[SimDisk],
-    trouble: &Trouble,
+    fault_plan: &FaultPlan,
 ) -> Result<(), String> {
     let mut nemesis = None;
     while !sim.step().map_err(|error| error.to_string())? {
-        if stage.phase() == Phase::Rage {
+        if shared.phase() == RunPhase::Faults {
             let now = sim.elapsed();
             let begin = || Nemesis {
-                stage,
+                shared,
                 disks,
-                rng: &trouble.rng,
-                present: None,
-                leaving: None,
+                rng: &fault_plan.rng,
+                active: None,
+                stopping: None,
                 next: now,
-                end: now + trouble.lasts,
+                end: now + fault_plan.duration,
             };
-            nemesis.get_or_insert_with(begin).act(sim, now)?;
+            nemesis.get_or_insert_with(begin).tick(sim, now)?;
         }
     }
     Ok(())
 }
 
 impl Nemesis<'_> {
-    fn act(&mut self, sim: &mut turmoil::Sim<'_>, now: Duration) -> Result<(), String> {
-        if let Some((node, until)) = self.leaving {
-            if *self.stage.stop.lock() != Stop::Done(node) {
-                let late = format!("node {node} was asked to stop and has not within {STOP_MAX:?}");
-                return if now < until { Ok(()) } else { Err(late) };
+    fn tick(&mut self, sim: &mut turmoil::Sim<'_>, now: Duration) -> Result<(), String> {
+        if let Some((node, deadline)) = self.stopping {
+            if *self.shared.stop.lock() != GracefulStop::Done(node) {
+                let late = format!("node {node} was asked to stop and has not within {STOP_TIMEOUT:?}");
+                return if now < deadline { Ok(()) } else { Err(late) };
             }
-            self.leaving = None;
-            self.end_life(sim, node, false);
-            self.stage.count("event_stopped");
+            self.stopping = None;
+            self.crash_host(sim, node, false);
+            self.shared.count("event_stopped");
         }
         if now < self.next && now < self.end {
             return Ok(());
         }
-        if let Some(present) = self.present.take() {
-            self.heal(sim, present, now);
-            self.next = now + self.rng.millis(REST_MS.0, REST_MS.1);
+        if let Some(active) = self.active.take() {
+            self.heal(sim, active, now);
+            self.next = now + self.rng.millis(FAULT_INTERVAL_MS.0, FAULT_INTERVAL_MS.1);
         } else if now < self.end {
-            let fault = self.make(sim, now);
-            self.present = Some(Present { before: fault.written(sim), fault, since: now });
-            self.next = now + self.rng.millis(FAULT_MS.0, FAULT_MS.1);
+            let fault = self.inject(sim, now);
+            self.active = Some(ActiveFault { writes_before: fault.write_count(sim), fault, since: now });
+            self.next = now + self.rng.millis(FAULT_DURATION_MS.0, FAULT_DURATION_MS.1);
         }
         if now >= self.end {
-            self.stage.heal(now);
+            self.shared.heal(now);
         }
         Ok(())
     }
 
-    fn make(&mut self, sim: &mut turmoil::Sim<'_>, now: Duration) -> Fault {
+    fn inject(&mut self, sim: &mut turmoil::Sim<'_>, now: Duration) -> Fault {
         let node = self.rng.range(1, NODES);
         let other = match self.rng.range(1, NODES) {
             other if other == node => "clients".to_owned(),
-            other => host(other),
+            other => host_name(other),
         };
-        sim.set_max_message_latency(Duration::from_millis(self.rng.of(&[3, 10, 30, 100])));
+        sim.set_max_message_latency(Duration::from_millis(self.rng.one_of(&[3, 10, 30, 100])));
         match self.rng.range(0, 9) {
             0..3 => {
-                sim.partition(host(node), other.clone());
-                Fault::Partition(host(node), other)
+                sim.partition(host_name(node), other.clone());
+                Fault::Partition(host_name(node), other)
             }
             3..5 => {
-                sim.partition_oneway(host(node), other.clone());
-                Fault::OneWay(host(node), other)
+                sim.partition_oneway(host_name(node), other.clone());
+                Fault::OneWay(host_name(node), other)
             }
             5..7 => {
-                sim.hold(host(node), other.clone());
-                Fault::Held(host(node), other)
+                sim.hold(host_name(node), other.clone());
+                Fault::Held(host_name(node), other)
             }
             // Drawn apart, so that a seed stays what it was.
             7..9 if self.rng.fork("polite stop", nanos(now)).permille(500) => {
-                *self.stage.stop.lock() = Stop::Asked(node);
-                self.leaving = Some((node, now + STOP_MAX));
+                *self.shared.stop.lock() = GracefulStop::Requested(node);
+                self.stopping = Some((node, now + STOP_TIMEOUT));
                 Fault::Down(node, "stop")
             }
             kind => {
-                self.end_life(sim, node, kind == 9);
-                self.stage.count("event_crashed");
+                self.crash_host(sim, node, kind == 9);
+                self.shared.count("event_crashed");
                 Fault::Down(node, if kind == 9 { "power_loss" } else { "kill" })
             }
         }
     }
 
     /// Ends a host with all its tasks. If the power fails, what was not synced is gone.
-    fn end_life(&self, sim: &mut turmoil::Sim<'_>, node: u64, power: bool) {
+    fn crash_host(&self, sim: &mut turmoil::Sim<'_>, node: u64, power_loss: bool) {
         let disk = &self.disks[usize::try_from(node - 1).unwrap_or_default()];
-        match power {
+        match power_loss {
             true => disk.power_cut(),
             false => disk.kill(),
         }
-        sim.crash(host(node));
+        sim.crash(host_name(node));
     }
 
     /// Ends a fault, and writes down what showed that it was there.
-    fn heal(&self, sim: &mut turmoil::Sim<'_>, present: Present, now: Duration) {
-        let Present { fault, since, before } = present;
+    fn heal(&self, sim: &mut turmoil::Sim<'_>, active: ActiveFault, now: Duration) {
+        let ActiveFault { fault, since, writes_before } = active;
         let evidence = match &fault {
             Fault::Down(..) => "its life ended".to_owned(),
-            cut => happened(cut.written(sim) - before, "writes met it"),
+            link_fault => evidence_of(link_fault.write_count(sim) - writes_before, "writes met it"),
         };
-        let ((kind, nodes), detail) = (fault.of(), format!("{fault:?}"));
+        let ((kind, nodes), detail) = (fault.kind_and_nodes(), format!("{fault:?}"));
         let (at_ns, until_ns, kind) = (nanos(since), Some(nanos(now)), kind.to_owned());
-        self.stage.fault(history::Fault { at_ns, until_ns, kind, nodes, detail, evidence });
+        self.shared.record_fault(history::Fault { at_ns, until_ns, kind, nodes, detail, evidence });
         match fault {
-            Fault::Partition(one, other) => sim.repair(one, other),
-            Fault::OneWay(one, other) => sim.repair_oneway(one, other),
-            Fault::Held(one, other) => sim.release(one, other),
+            Fault::Partition(a, b) => sim.repair(a, b),
+            Fault::OneWay(a, b) => sim.repair_oneway(a, b),
+            Fault::Held(a, b) => sim.release(a, b),
             Fault::Down(node, _) => {
-                sim.bounce(host(node));
-                self.stage.count("event_started");
+                sim.bounce(host_name(node));
+                self.shared.count("event_started");
             }
         }
     }

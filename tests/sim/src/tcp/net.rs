@@ -11,8 +11,8 @@ use std::task::{Context, Poll};
 
 use async_trait::async_trait;
 use flotilla_env::net::{
-    CLIENT_PROBE_INTERVAL, CONNECT_TIMEOUT, CallError, ConnectionClass, GrpcService, KEEPALIVE_INTERVAL,
-    KEEPALIVE_TIMEOUT, Listener, Network, NetworkError,
+    CONNECT_TIMEOUT, CallError, ConnectionClass, GrpcService, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
+    Listener, Network, NetworkError, SERVER_KEEPALIVE_INTERVAL,
 };
 use futures::stream;
 use hyper_util::rt::TokioIo;
@@ -31,35 +31,35 @@ use turmoil::net::{TcpListener, TcpStream};
 const WINDOW_BYTES: u32 = 256 * 1024;
 
 /// How often something was written from one host to another. The process's own, as it runs one seed.
-static WRITES: Mutex<BTreeMap<(IpAddr, IpAddr), u64>> = Mutex::new(BTreeMap::new());
+static WRITE_COUNTS: Mutex<BTreeMap<(IpAddr, IpAddr), u64>> = Mutex::new(BTreeMap::new());
 
 /// How often something was written from one host to another so far. What a fault was in the way of is among it.
-pub(super) fn writes(from: IpAddr, to: IpAddr) -> u64 {
-    WRITES.lock().get(&(from, to)).copied().unwrap_or(0)
+pub(super) fn write_count(from: IpAddr, to: IpAddr) -> u64 {
+    WRITE_COUNTS.lock().get(&(from, to)).copied().unwrap_or(0)
 }
 
 /// The network of one host. Must be used inside that host's tasks.
 #[derive(Default)]
-pub struct WireNetwork {
+pub struct TurmoilNetwork {
     services: Mutex<BTreeMap<(String, ConnectionClass), GrpcService>>,
 }
 
 #[async_trait]
-impl Network for WireNetwork {
-    fn connect(&self, address: &str, lane: ConnectionClass) -> Result<GrpcService, NetworkError> {
+impl Network for TurmoilNetwork {
+    fn connect(&self, address: &str, class: ConnectionClass) -> Result<GrpcService, NetworkError> {
         let mut services = self.services.lock();
-        if let Some(service) = services.get(&(address.to_owned(), lane)) {
+        if let Some(service) = services.get(&(address.to_owned(), class)) {
             return Ok(service.clone());
         }
         let service = connect(address)?;
-        services.insert((address.to_owned(), lane), service.clone());
+        services.insert((address.to_owned(), class), service.clone());
         Ok(service)
     }
 
     async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
         let socket =
             TcpListener::bind(address).await.map_err(|source| NetworkError::Listen { address, source })?;
-        Ok(Box::new(Wire { socket, address }))
+        Ok(Box::new(TurmoilListener { socket, address }))
     }
 }
 
@@ -74,31 +74,31 @@ fn connect(address: &str) -> Result<GrpcService, NetworkError> {
         .initial_connection_window_size(WINDOW_BYTES);
     let connector = tower::service_fn(|uri: Uri| async move {
         let (host, port) = (uri.host().unwrap_or_default().to_owned(), uri.port_u16().unwrap_or_default());
-        Ok::<_, io::Error>(TokioIo::new(Counted::new(TcpStream::connect((host, port)).await?)))
+        Ok::<_, io::Error>(TokioIo::new(CountingStream::new(TcpStream::connect((host, port)).await?)))
     });
     let channel = endpoint.connect_with_connector_lazy(connector);
     Ok(BoxCloneSyncService::new(channel.map_err(|error| CallError(error.into()))))
 }
 
-struct Wire {
+struct TurmoilListener {
     socket: TcpListener,
     address: SocketAddr,
 }
 
 #[async_trait]
-impl Listener for Wire {
+impl Listener for TurmoilListener {
     fn address(&self) -> SocketAddr {
         self.address
     }
 
     async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
-        let Wire { socket, address } = *self;
+        let TurmoilListener { socket, address } = *self;
         let incoming = stream::unfold(socket, |socket| async move {
-            let accepted = socket.accept().await.map(|(stream, _)| Counted::new(stream));
+            let accepted = socket.accept().await.map(|(stream, _)| CountingStream::new(stream));
             Some((accepted, socket))
         });
         Server::builder()
-            .http2_keepalive_interval(Some(CLIENT_PROBE_INTERVAL))
+            .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
@@ -110,26 +110,26 @@ impl Listener for Wire {
 }
 
 /// A connection whose writes are counted; also as tonic's server wants an accepted one.
-struct Counted {
+struct CountingStream {
     stream: TcpStream,
     /// From here to there.
     link: Option<(IpAddr, IpAddr)>,
 }
 
-impl Counted {
+impl CountingStream {
     fn new(stream: TcpStream) -> Self {
-        let ends = stream.local_addr().ok().zip(stream.peer_addr().ok());
-        Self { stream, link: ends.map(|(own, peer)| (own.ip(), peer.ip())) }
+        let addresses = stream.local_addr().ok().zip(stream.peer_addr().ok());
+        Self { stream, link: addresses.map(|(local, peer)| (local.ip(), peer.ip())) }
     }
 }
 
-impl Connected for Counted {
+impl Connected for CountingStream {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}
 }
 
-impl AsyncRead for Counted {
+impl AsyncRead for CountingStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -139,11 +139,11 @@ impl AsyncRead for Counted {
     }
 }
 
-impl AsyncWrite for Counted {
+impl AsyncWrite for CountingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
         if let (Poll::Ready(Ok(_)), Some(link)) = (&written, self.link) {
-            *WRITES.lock().entry(link).or_default() += 1;
+            *WRITE_COUNTS.lock().entry(link).or_default() += 1;
         }
         written
     }

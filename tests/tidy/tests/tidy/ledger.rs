@@ -12,7 +12,7 @@ fn seeds(page: &str) -> BTreeSet<&str> {
 }
 
 /// The seeds that only one of them has.
-fn missing<'a>(page: &'a str, corpus: &'a str) -> Vec<&'a str> {
+fn mismatched_seeds<'a>(page: &'a str, corpus: &'a str) -> Vec<&'a str> {
     let known = corpus.lines().filter_map(|line| line.strip_prefix("--seed ")?.split_whitespace().next());
     let known: BTreeSet<&str> = known.collect();
     known.symmetric_difference(&seeds(page)).copied().collect()
@@ -23,7 +23,7 @@ fn ledger_and_corpus_have_the_same_seeds() {
     let (page, corpus) = (root().join("wiki/Testing.md"), root().join("tests/sim/corpus/seeds.txt"));
     let (page, corpus) = (read(&page), read(&corpus));
     assert!(seeds(&page).len() > 10, "the ledger is not where it was");
-    let found = missing(&page, &corpus);
+    let found = mismatched_seeds(&page, &corpus);
     assert!(
         found.is_empty(),
         "these belong into both wiki/Testing.md and tests/sim/corpus/seeds.txt: {found:?}"
@@ -34,5 +34,8 @@ fn ledger_and_corpus_have_the_same_seeds() {
 fn violations_are_reported() {
     let page =
         "| found by | what |\n| sim seeds 7, 80 | it |\n| sim seed 9, no faults | 3 |\n| reading | 4 |\n";
-    assert_eq!(missing(page, "# --seed 80\n--seed 7 --calm # why\n--seed 9\n--seed 4\n"), ["4", "80"]);
+    assert_eq!(
+        mismatched_seeds(page, "# --seed 80\n--seed 7 --calm # why\n--seed 9\n--seed 4\n"),
+        ["4", "80"]
+    );
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::repo::{files, name, read, root};
+use crate::repo::{files, read, relative_path, root};
 
 /// The text of a page without its fenced blocks: those show commands and pictures.
 fn prose(page: &str) -> String {
@@ -20,12 +20,12 @@ fn prose(page: &str) -> String {
 }
 
 /// Paths of this repository between backticks: they begin with the name of something at the root.
-fn named_paths(page: &str, at_root: &[String]) -> Vec<String> {
+fn mentioned_paths(page: &str, top_level: &[String]) -> Vec<String> {
     let prose = prose(page);
     let spans = prose.split('`').skip(1).step_by(2);
     let paths = spans.filter(|span| span.contains('/') && !span.contains([' ', '*', '<', '{', '\n']));
     let paths = paths.map(|path| path.split(':').next().unwrap_or_default().trim_end_matches('/').to_owned());
-    paths.filter(|path| at_root.iter().any(|top| path.split('/').next() == Some(top))).collect()
+    paths.filter(|path| top_level.iter().any(|top| path.split('/').next() == Some(top))).collect()
 }
 
 /// Targets of relative links.
@@ -36,42 +36,44 @@ fn links(page: &str) -> Vec<String> {
     relative.map(|target| target.split('#').next().unwrap_or_default().to_owned()).collect()
 }
 
-fn titles(page: &str) -> usize {
+fn count_titles(page: &str) -> usize {
     prose(page).lines().filter(|line| line.starts_with("# ")).count()
 }
 
 /// What stands at the root, without what building makes.
-fn at_root() -> Vec<String> {
+fn top_level_names() -> Vec<String> {
     let entries = std::fs::read_dir(root()).expect("the root can be read");
     let names = entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
     names.filter(|name| !["target", ".git", ".tools", ".flotilla"].contains(&&name[..])).collect()
 }
 
-fn complaints(path: &Path, page: &str, at_root: &[String]) -> Vec<String> {
-    let place = name(path);
+fn violations(path: &Path, page: &str, top_level: &[String]) -> Vec<String> {
+    let page_name = relative_path(path);
     let mut found = Vec::new();
-    for named in named_paths(page, at_root).iter().filter(|named| !root().join(named).exists()) {
-        found.push(format!("{place} names {named}, which does not exist"));
+    for mentioned in
+        mentioned_paths(page, top_level).iter().filter(|mentioned| !root().join(mentioned).exists())
+    {
+        found.push(format!("{page_name} names {mentioned}, which does not exist"));
     }
-    let folder = path.parent().expect("a page stands in a folder");
-    for target in links(page).iter().filter(|target| !folder.join(target).exists()) {
-        found.push(format!("{place} links to {target}, which does not exist"));
+    let dir = path.parent().expect("a page stands in a folder");
+    for target in links(page).iter().filter(|target| !dir.join(target).exists()) {
+        found.push(format!("{page_name} links to {target}, which does not exist"));
     }
-    if titles(page) != 1 {
+    if count_titles(page) != 1 {
         found.push(format!(
-            "{place} has {} titles (lines that start with one #); a page has one",
-            titles(page)
+            "{page_name} has {} titles (lines that start with one #); a page has one",
+            count_titles(page)
         ));
     }
     found
 }
 
 #[test]
-fn pages_name_what_exists_and_have_one_title() {
+fn pages_have_valid_paths_and_one_title() {
     let pages = files(&root(), &["md"]);
     assert!(pages.len() > 5, "the wiki is missing: only {} pages found", pages.len());
-    let top = at_root();
-    let found: Vec<_> = pages.iter().flat_map(|path| complaints(path, &read(path), &top)).collect();
+    let top = top_level_names();
+    let found: Vec<_> = pages.iter().flat_map(|path| violations(path, &read(path), &top)).collect();
     assert!(found.is_empty(), "\n{}\n", found.join("\n"));
 }
 
@@ -79,7 +81,7 @@ fn pages_name_what_exists_and_have_one_title() {
 fn violations_are_reported() {
     let top = ["proto".to_owned(), "scripts".to_owned()];
     let path = root().join("wiki/Home.md");
-    let count = |page: &str| complaints(&path, page, &top).len();
+    let count = |page: &str| violations(&path, page, &top).len();
     assert_eq!(
         count("# T\n`proto/src/lib.rs:12`, `get/put`, `proto/src/`\n```\n# not a title\n`proto/no`\n```\n"),
         0

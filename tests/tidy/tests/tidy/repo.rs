@@ -21,7 +21,7 @@ pub fn read(path: &Path) -> String {
 }
 
 /// A path as people write it, from the root.
-pub fn name(path: &Path) -> String {
+pub fn relative_path(path: &Path) -> String {
     path.strip_prefix(root()).unwrap_or(path).display().to_string()
 }
 
@@ -33,7 +33,7 @@ pub fn files(dir: &Path, extensions: &[&str]) -> Vec<PathBuf> {
         let file_name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if path.is_dir() && file_name != "target" && !file_name.starts_with('.') {
             found.extend(files(&path, extensions));
-        } else if path.extension().is_some_and(|ext| extensions.iter().any(|wanted| ext == *wanted)) {
+        } else if path.extension().is_some_and(|ext| extensions.iter().any(|extension| ext == *extension)) {
             found.push(path);
         }
     }

@@ -1,6 +1,6 @@
 //! Rules for source files and their layout.
 
-use crate::repo::{files, members, name, read, root};
+use crate::repo::{files, members, read, relative_path, root};
 
 /// A longer file usually holds more than one concept.
 const FILE_LINES_MAX: usize = 900;
@@ -40,7 +40,9 @@ fn violations(text: &str) -> Vec<String> {
 fn source_files_follow_the_rules() {
     let mut found = Vec::new();
     for path in files(&root(), &["rs", "proto", "sh"]) {
-        found.extend(violations(&read(&path)).iter().map(|what| format!("{}: {what}", name(&path))));
+        found.extend(
+            violations(&read(&path)).iter().map(|message| format!("{}: {message}", relative_path(&path))),
+        );
     }
     assert!(found.is_empty(), "\n{}\n", found.join("\n"));
 }

@@ -1,6 +1,6 @@
 //! Test fixtures: an in-memory S3 server, a fault-injecting proxy, and helpers that open targets.
 
-pub mod fake;
+pub mod fake_s3;
 pub mod proxy;
 pub use flotilla_test_support::seaweed;
 
@@ -13,8 +13,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use flotilla_dump::Digest;
 use flotilla_objstore::{
-    Credentials, FailureClass, Limits, Location, MigrationStore, RequestOptions, Resume, Retries,
-    ServerOptions, Started, Target, UploadEvents, UploadJob, Uploader,
+    Credentials, FailureClass, Location, MigrationStore, MultipartUpload, RequestOptions, ResumeState,
+    RetryPolicy, ServerOptions, Target, UploadEvents, UploadJob, UploadLimits, Uploader,
 };
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -40,25 +40,29 @@ pub fn credentials(endpoint: &str) -> Credentials {
 }
 
 /// Quick enough for tests that make nothing hang.
-pub fn impatient() -> RequestOptions {
-    let retries = Retries { most: 3, first: Duration::from_millis(20), longest: Duration::from_millis(100) };
-    RequestOptions { idle: Duration::from_secs(60), retries }
+pub fn fast_retries() -> RequestOptions {
+    let retries = RetryPolicy {
+        retries_max: 3,
+        initial_delay: Duration::from_millis(20),
+        delay_max: Duration::from_millis(100),
+    };
+    RequestOptions { idle_timeout: Duration::from_secs(60), retries }
 }
 
-pub fn bucket(endpoint: &str, prefix: &str, options: RequestOptions) -> Target {
+pub fn open_bucket(endpoint: &str, prefix: &str, options: RequestOptions) -> Target {
     let location = Location { url: format!("s3://{BUCKET}/{prefix}"), ..Location::default() };
-    Target::with(&location, &credentials(endpoint), options).unwrap()
+    Target::with_credentials(&location, &credentials(endpoint), options).unwrap()
 }
 
 /// Starts a migration store in front of a bucket. Answers its address.
-pub async fn migration_store(endpoint: &str, url_life: Duration, token: Option<&str>) -> String {
+pub async fn start_migration_store(endpoint: &str, url_ttl: Duration, token: Option<&str>) -> String {
     let mut keys = credentials(endpoint);
     if let Some(token) = token {
-        keys = keys.with(flotilla_objstore::STORE_TOKEN, token);
+        keys = keys.with(flotilla_objstore::STORE_TOKEN_VAR, token);
     }
     let options = ServerOptions {
-        url_life,
-        requests: impatient(),
+        url_ttl,
+        requests: fast_retries(),
         ..ServerOptions::new(format!("s3://{BUCKET}/store"))
     };
     let store = MigrationStore::new(&options, &keys).unwrap();
@@ -69,24 +73,24 @@ pub async fn migration_store(endpoint: &str, url_life: Duration, token: Option<&
 }
 
 pub async fn open(mode: Mode, endpoint: &str) -> Target {
-    open_with(mode, endpoint, impatient()).await
+    open_with(mode, endpoint, fast_retries()).await
 }
 
 pub async fn open_with(mode: Mode, endpoint: &str, options: RequestOptions) -> Target {
     if mode == Mode::Bucket {
-        return bucket(endpoint, "dumps/one", options);
+        return open_bucket(endpoint, "dumps/one", options);
     }
-    let url = migration_store(endpoint, Duration::from_secs(60), None).await;
+    let url = start_migration_store(endpoint, Duration::from_secs(60), None).await;
     let mut location = Location { url, ..Location::default() };
-    let unregistered = Target::with(&location, &Credentials::default(), options).unwrap();
+    let unregistered = Target::with_credentials(&location, &Credentials::default(), options).unwrap();
     unregistered.check_writable().await.unwrap();
     location.external_id = unregistered.register().await.unwrap();
     assert!(location.external_id.is_some());
-    Target::with(&location, &Credentials::default(), options).unwrap()
+    Target::with_credentials(&location, &Credentials::default(), options).unwrap()
 }
 
 /// Bytes that do not repeat from part to part.
-pub fn bytes(length: usize) -> Vec<u8> {
+pub fn random_bytes(length: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut out = Vec::with_capacity(length + 8);
     while out.len() < length {
@@ -110,29 +114,29 @@ pub fn job(dir: &Path, key: &str, content: &[u8]) -> UploadJob {
 }
 
 /// Small parts, so that a small file has many.
-pub fn limits(part_bytes: u64, parallel_parts: usize) -> Limits {
+pub fn limits(part_bytes: u64, parallel_parts: usize) -> UploadLimits {
     let multipart_bytes = part_bytes;
-    Limits { multipart_bytes, part_bytes, parallel_parts, part_bytes_min: 1, ..Limits::default() }
+    UploadLimits { multipart_bytes, part_bytes, parallel_parts, part_bytes_min: 1, ..UploadLimits::default() }
 }
 
 /// Keeps what a record would keep.
 #[derive(Default)]
-pub struct Record {
-    pub started: Mutex<Option<Started>>,
+pub struct EventRecorder {
+    pub started: Mutex<Option<MultipartUpload>>,
     pub parts: Mutex<BTreeMap<u32, String>>,
     /// The order in which parts ended.
-    pub order: Mutex<Vec<u32>>,
+    pub completion_order: Mutex<Vec<u32>>,
     pub sent: AtomicU64,
     pub retries: Mutex<Vec<FailureClass>>,
-    pub most_in_flight: AtomicUsize,
+    pub in_flight_peak: AtomicUsize,
     /// Refuses to record uploads.
-    pub refuses: bool,
+    pub reject_created: bool,
 }
 
 #[async_trait]
-impl UploadEvents for Record {
-    async fn created(&self, started: &Started) -> Result<(), String> {
-        if self.refuses {
+impl UploadEvents for EventRecorder {
+    async fn created(&self, started: &MultipartUpload) -> Result<(), String> {
+        if self.reject_created {
             return Err("another owner has taken over".to_owned());
         }
         *self.started.lock() = Some(started.clone());
@@ -142,7 +146,7 @@ impl UploadEvents for Record {
 
     fn part_done(&self, number: u32, etag: &str, _: u64) {
         self.parts.lock().insert(number, etag.to_owned());
-        self.order.lock().push(number);
+        self.completion_order.lock().push(number);
     }
 
     fn sent(&self, bytes: u64) {
@@ -154,15 +158,15 @@ impl UploadEvents for Record {
     }
 
     fn in_flight(&self, requests: usize) {
-        self.most_in_flight.fetch_max(requests, Ordering::SeqCst);
+        self.in_flight_peak.fetch_max(requests, Ordering::SeqCst);
     }
 }
 
-impl Record {
+impl EventRecorder {
     /// What whoever goes on is told.
-    pub fn resume(&self) -> Resume {
+    pub fn resume_state(&self) -> ResumeState {
         let started = self.started.lock().clone().expect("an upload began");
-        Resume {
+        ResumeState {
             upload_id: started.upload_id,
             part_bytes: started.part_bytes,
             parts: self.parts.lock().clone(),
@@ -170,18 +174,22 @@ impl Record {
     }
 }
 
-pub fn record() -> Arc<Record> {
-    Arc::new(Record::default())
+pub fn recorder() -> Arc<EventRecorder> {
+    Arc::new(EventRecorder::default())
 }
 
 /// Sends a job and checks that what arrived is what was to be sent.
-pub async fn send(uploader: &Uploader, job: &UploadJob, record: &Arc<Record>) -> flotilla_objstore::Uploaded {
-    let done = uploader.upload(job, record.clone(), &CancellationToken::new()).await.unwrap();
+pub async fn upload_and_verify(
+    uploader: &Uploader,
+    job: &UploadJob,
+    events: &Arc<EventRecorder>,
+) -> flotilla_objstore::UploadedObject {
+    let uploaded = uploader.upload(job, events.clone(), &CancellationToken::new()).await.unwrap();
     let stored = uploader.target().get(&job.key).await.unwrap();
     assert!(stored[..] == std::fs::read(&job.path).unwrap()[..], "{} is not what was sent", job.key);
     assert_eq!(
         uploader.target().head(&job.key).await.unwrap().unwrap().etag.trim_matches('"'),
-        done.etag.trim_matches('"')
+        uploaded.etag.trim_matches('"')
     );
-    done
+    uploaded
 }

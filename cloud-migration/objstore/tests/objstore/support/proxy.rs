@@ -25,11 +25,11 @@ pub enum Fault {
     /// The store is asked, and its reply is lost.
     LoseReply,
     /// The store is asked, and only a part of its reply arrives.
-    ShortReply,
+    TruncateReply,
     /// The store is asked, and another ETag is answered.
     WrongEtag,
     /// 200, and an error in the body, without asking the store.
-    OkError(&'static str),
+    ErrorInOkBody(&'static str),
     /// Passed on after a while.
     Delay(Duration),
     /// Never answered.
@@ -40,7 +40,7 @@ pub enum Fault {
 
 /// A request, as a function sees it.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct RequestInfo {
     pub method: String,
     pub path: String,
     pub query: String,
@@ -50,7 +50,7 @@ pub struct Seen {
     pub length: u64,
 }
 
-impl Seen {
+impl RequestInfo {
     /// The part that it sends, if it sends one.
     pub fn part(&self) -> Option<u32> {
         if self.method != "PUT" {
@@ -64,7 +64,7 @@ impl Seen {
     }
 }
 
-type Plan = dyn Fn(&Seen) -> Fault + Send + Sync;
+type FaultPlan = dyn Fn(&RequestInfo) -> Fault + Send + Sync;
 
 /// The proxy.
 #[derive(Clone)]
@@ -76,15 +76,15 @@ pub struct Proxy {
 struct Shared {
     upstream: String,
     client: reqwest::Client,
-    plan: Mutex<Arc<Plan>>,
-    seen: Mutex<Vec<Seen>>,
+    plan: Mutex<Arc<FaultPlan>>,
+    requests: Mutex<Vec<RequestInfo>>,
     /// How many faults were done.
-    fired: AtomicUsize,
+    faults_injected: AtomicUsize,
     /// Bytes of parts that were passed on or swallowed.
     part_bytes: AtomicU64,
 }
 
-pub async fn start(upstream: &str, plan: impl Fn(&Seen) -> Fault + Send + Sync + 'static) -> Proxy {
+pub async fn start(upstream: &str, plan: impl Fn(&RequestInfo) -> Fault + Send + Sync + 'static) -> Proxy {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let _ = rustls::crypto::ring::default_provider().install_default();
@@ -93,8 +93,8 @@ pub async fn start(upstream: &str, plan: impl Fn(&Seen) -> Fault + Send + Sync +
         upstream: upstream.to_owned(),
         client,
         plan: Mutex::new(Arc::new(plan)),
-        seen: Mutex::default(),
-        fired: AtomicUsize::new(0),
+        requests: Mutex::default(),
+        faults_injected: AtomicUsize::new(0),
         part_bytes: AtomicU64::new(0),
     });
     let proxy = Proxy { endpoint, shared: shared.clone() };
@@ -117,18 +117,18 @@ pub async fn start(upstream: &str, plan: impl Fn(&Seen) -> Fault + Send + Sync +
 
 impl Proxy {
     /// From now on, this.
-    pub fn plan(&self, plan: impl Fn(&Seen) -> Fault + Send + Sync + 'static) {
+    pub fn set_plan(&self, plan: impl Fn(&RequestInfo) -> Fault + Send + Sync + 'static) {
         *self.shared.plan.lock() = Arc::new(plan);
     }
 
     /// How many faults were done. None: the test tested nothing.
-    pub fn fired(&self) -> usize {
-        self.shared.fired.load(Ordering::SeqCst)
+    pub fn faults_injected(&self) -> usize {
+        self.shared.faults_injected.load(Ordering::SeqCst)
     }
 
     /// Forgets them.
-    pub fn forget(&self) {
-        self.shared.seen.lock().clear();
+    pub fn reset_request_log(&self) {
+        self.shared.requests.lock().clear();
         self.shared.part_bytes.store(0, Ordering::SeqCst);
     }
 
@@ -140,7 +140,7 @@ impl Proxy {
 
 type Reply = Response<BoxBody<Bytes, std::io::Error>>;
 
-fn full(status: u16, body: String) -> Reply {
+fn full_reply(status: u16, body: String) -> Reply {
     let body = Full::new(Bytes::from(body)).map_err(|never: Infallible| match never {}).boxed();
     Response::builder().status(status).body(body).unwrap()
 }
@@ -152,35 +152,35 @@ fn error_xml(code: &str) -> String {
 impl Shared {
     // None breaks the connection.
     async fn handle(&self, request: Request<Incoming>) -> Option<Reply> {
-        let seen = self.see(&request);
+        let info = self.log_request(&request);
         let plan = self.plan.lock().clone();
-        let fault = plan(&seen);
+        let fault = plan(&info);
         if !matches!(fault, Fault::Pass) {
-            self.fired.fetch_add(1, Ordering::SeqCst);
+            self.faults_injected.fetch_add(1, Ordering::SeqCst);
         }
         match fault {
             Fault::Pass => self.forward(request, false).await,
             Fault::Status(status, code) => {
-                swallow(request, usize::MAX).await;
-                Some(full(status, error_xml(code)))
+                discard_body(request, usize::MAX).await;
+                Some(full_reply(status, error_xml(code)))
             }
             Fault::Reset(bytes) => {
-                swallow(request, bytes).await;
+                discard_body(request, bytes).await;
                 None
             }
             Fault::LoseReply => {
                 self.forward(request, false).await?.into_body().collect().await.ok();
                 None
             }
-            Fault::ShortReply => self.short(request).await,
+            Fault::TruncateReply => self.forward_truncated(request).await,
             Fault::WrongEtag => {
                 let mut reply = self.forward(request, false).await?;
                 reply.headers_mut().insert("etag", "\"00000000000000000000000000000000\"".parse().unwrap());
                 Some(reply)
             }
-            Fault::OkError(code) => {
-                swallow(request, usize::MAX).await;
-                Some(full(200, error_xml(code)))
+            Fault::ErrorInOkBody(code) => {
+                discard_body(request, usize::MAX).await;
+                Some(full_reply(200, error_xml(code)))
             }
             Fault::Delay(time) => {
                 tokio::time::sleep(time).await;
@@ -191,22 +191,22 @@ impl Shared {
         }
     }
 
-    fn see(&self, request: &Request<Incoming>) -> Seen {
+    fn log_request(&self, request: &Request<Incoming>) -> RequestInfo {
         let length =
             request.headers().get("content-length").and_then(|value| value.to_str().ok()?.parse().ok());
-        let mut all = self.seen.lock();
-        let seen = Seen {
+        let mut all = self.requests.lock();
+        let info = RequestInfo {
             method: request.method().to_string(),
             path: request.uri().path().to_owned(),
             query: request.uri().query().unwrap_or_default().to_owned(),
             nth: all.len(),
             length: length.unwrap_or(0),
         };
-        if seen.part().is_some() {
-            self.part_bytes.fetch_add(seen.length, Ordering::SeqCst);
+        if info.part().is_some() {
+            self.part_bytes.fetch_add(info.length, Ordering::SeqCst);
         }
-        all.push(seen.clone());
-        seen
+        all.push(info.clone());
+        info
     }
 
     async fn forward(&self, request: Request<Incoming>, flip: bool) -> Option<Reply> {
@@ -232,7 +232,7 @@ impl Shared {
         Some(out.body(BodyExt::boxed(StreamBody::new(frames))).unwrap())
     }
 
-    async fn short(&self, request: Request<Incoming>) -> Option<Reply> {
+    async fn forward_truncated(&self, request: Request<Incoming>) -> Option<Reply> {
         let (parts, body) = self.forward(request, false).await?.into_parts();
         let bytes = body.collect().await.ok()?.to_bytes();
         let half = bytes.slice(..bytes.len() / 2);
@@ -241,10 +241,10 @@ impl Shared {
     }
 }
 
-async fn swallow(request: Request<Incoming>, most: usize) {
+async fn discard_body(request: Request<Incoming>, bytes_max: usize) {
     let mut chunks = request.into_body().into_data_stream();
     let mut bytes = 0;
-    while bytes < most
+    while bytes < bytes_max
         && let Some(Ok(chunk)) = chunks.next().await
     {
         bytes += chunk.len();

@@ -13,27 +13,27 @@ use rand::{Rng, RngCore};
 use crate::raw;
 
 /// No node and no group has this id; nor does any whose id differs in one bit.
-const NOBODY: u64 = 900;
+const UNUSED_ID: u64 = 900;
 
 /// A method's path, and a request that it takes.
-pub struct Valid {
+pub struct SampleRequest {
     /// `/package.Service/Method`.
     pub path: String,
     /// A request's bytes.
     pub body: Bytes,
 }
 
-fn valid(service: &str, method: &str, request: &impl Wire) -> Valid {
-    Valid { path: format!("/flotilla.{service}/{method}"), body: request.to_bytes() }
+fn sample(service: &str, method: &str, request: &impl Wire) -> SampleRequest {
+    SampleRequest { path: format!("/flotilla.{service}/{method}"), body: request.to_bytes() }
 }
 
 /// A request for every method, or more. None of them harms a cluster whose group 1 is live: what would change it names
 /// groups, nodes, migrations and files that are not there, and Raft messages another cluster.
-pub fn requests() -> Vec<Valid> {
+pub fn requests() -> Vec<SampleRequest> {
     [kv_requests(), ctrl::requests(), migration::requests(), raft_requests()].into_iter().flatten().collect()
 }
 
-fn kv_requests() -> Vec<Valid> {
+fn kv_requests() -> Vec<SampleRequest> {
     let service = "kv.v1.ShardKvService";
     let put = raw::put(raw::write_id(0xbad, 1), "wild", "value");
     let get = Kind::Get(kv::Get { key: Bytes::from_static(b"wild") });
@@ -57,7 +57,7 @@ fn kv_requests() -> Vec<Valid> {
         rounds: 2,
         round_until: 9,
         round_bytes: 9,
-        bytes_before: 9,
+        previous_round_bytes: 9,
     });
     let pull = kv::GetShardsDataRequest {
         gid: 1,
@@ -67,23 +67,23 @@ fn kv_requests() -> Vec<Valid> {
         seal: true,
         bytes_max: 99,
         chunks_max: 2,
-        leader: false,
+        leader_only: false,
     };
     vec![
-        valid(service, "Command", &put),
-        valid(service, "Command", &batch),
-        valid(service, "CommandBatch", &kv::CommandBatchRequest { commands: vec![put.clone(), batch] }),
-        valid(service, "CommandStream", &kv::CommandStreamRequest { commands: vec![tagged] }),
-        valid(service, "Scan", &scan),
-        valid(service, "GetShardsData", &pull),
-        valid(service, "DeleteShardsData", &kv::DeleteShardsDataRequest { gid: 1, shard: 1, config: 1 }),
-        valid(service, "GetStatus", &kv::GetStatusRequest { gid: Some(1) }),
-        valid(service, "GetLed", &kv::GetLedRequest {}),
-        valid(service, "GetDigest", &kv::GetDigestRequest { gid: 1 }),
+        sample(service, "Command", &put),
+        sample(service, "Command", &batch),
+        sample(service, "CommandBatch", &kv::CommandBatchRequest { commands: vec![put.clone(), batch] }),
+        sample(service, "CommandStream", &kv::CommandStreamRequest { commands: vec![tagged] }),
+        sample(service, "Scan", &scan),
+        sample(service, "GetShardsData", &pull),
+        sample(service, "DeleteShardsData", &kv::DeleteShardsDataRequest { gid: 1, shard: 1, config: 1 }),
+        sample(service, "GetStatus", &kv::GetStatusRequest { gid: Some(1) }),
+        sample(service, "GetLed", &kv::ListLeadersRequest {}),
+        sample(service, "GetDigest", &kv::GetDigestRequest { gid: 1 }),
     ]
 }
 
-fn raft_requests() -> Vec<Valid> {
+fn raft_requests() -> Vec<SampleRequest> {
     let service = "raft.v1.RaftService";
     // A stranger's cluster: whatever mutation does, it does not become ours.
     let route = Some(raft::Route {
@@ -96,47 +96,53 @@ fn raft_requests() -> Vec<Valid> {
         protocol: flotilla_proto::identity::PROTOCOL,
     });
     let vote = Some(raft::Vote { term: 9, member: 3, committed: true });
-    let last = Some(raft::LogId { term: 9, index: u64::MAX });
+    let last_log_id = Some(raft::LogId { term: 9, index: u64::MAX });
     let entry = raft::Entry {
-        log_id: last,
+        log_id: last_log_id,
         payload: Some(raft::entry::Payload::Blank(raft::Blank {})),
         ..Default::default()
     };
-    let append = raft::AppendRequest { route, vote, previous: last, entries: vec![entry], committed: last };
-    let heartbeat = raft::Heartbeat { number: 7, request: Some(append.clone()) };
+    let append = raft::AppendRequest {
+        route,
+        vote,
+        prev_log_id: last_log_id,
+        entries: vec![entry],
+        leader_commit: last_log_id,
+    };
+    let heartbeat = raft::Heartbeat { id: 7, request: Some(append.clone()) };
     let heartbeats = raft::Heartbeats { heartbeats: vec![heartbeat; 2] };
     let files = vec![raft::SnapshotFile { name: "../x".into(), bytes: u64::MAX }; 2];
     let begin = raft::SnapshotBegin { route, vote, files, ..Default::default() };
     let frame = raft::SnapshotFrame { frame: Some(raft::snapshot_frame::Frame::Begin(begin)) };
     vec![
-        valid(service, "StreamAppend", &append),
-        valid(service, "StreamHeartbeats", &heartbeats),
-        valid(service, "Vote", &raft::VoteRequest { route, vote, last, ..Default::default() }),
-        valid(
+        sample(service, "StreamAppend", &append),
+        sample(service, "StreamHeartbeats", &heartbeats),
+        sample(service, "Vote", &raft::VoteRequest { route, vote, last_log_id, ..Default::default() }),
+        sample(
             service,
             "TransferLeader",
-            &raft::TransferLeaderRequest { route, from_leader: vote, to_leader: 1, last },
+            &raft::TransferLeaderRequest { route, from_leader: vote, to_leader: 1, last_log_id },
         ),
-        valid(service, "InstallSnapshot", &frame),
+        sample(service, "InstallSnapshot", &frame),
     ]
 }
 
 /// A few of the request's bytes changed, removed, repeated or made up.
-pub fn mutated(request: &[u8], rng: &mut StdRng) -> Vec<u8> {
+pub fn mutate(request: &[u8], rng: &mut StdRng) -> Vec<u8> {
     let mut out = request.to_vec();
     for _ in 0..rng.random_range(1..6) {
-        let at = rng.random_range(0..=out.len());
+        let index = rng.random_range(0..=out.len());
         match rng.random_range(0..6) {
-            0 => out.truncate(at),
-            1 => out.insert(at, rng.random()),
-            2 => out.extend_from_within(at..),
-            3 => out.splice(at..at, [255; 9]).for_each(drop),
+            0 => out.truncate(index),
+            1 => out.insert(index, rng.random()),
+            2 => out.extend_from_within(index..),
+            3 => out.splice(index..index, [255; 9]).for_each(drop),
             4 => {
                 let mut noise = vec![0; rng.random_range(0..64)];
                 rng.fill_bytes(&mut noise);
-                out.splice(at.., noise).for_each(drop);
+                out.splice(index.., noise).for_each(drop);
             }
-            _ => out.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1 << rng.random_range(0..8)),
+            _ => out.iter_mut().skip(index).take(1).for_each(|byte| *byte ^= 1 << rng.random_range(0..8)),
         }
     }
     out

@@ -3,57 +3,71 @@
 use std::path::Path;
 use std::process::Command;
 
-use flotilla_e2e::cluster::binary::{Down, local};
+use flotilla_e2e::cluster::binary::{DownGuard, run_local};
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_e2e::cluster::{Cluster, binary, ports};
 use tempfile::TempDir;
 
 /// Runs a node that must not start; it has 20 s to say why.
-async fn refused_node(arguments: &[String], words: &[&str]) {
+async fn assert_node_refuses_to_start(arguments: &[String], expected_text: &[&str]) {
     let run = tokio::time::timeout(std::time::Duration::from_secs(20), binary::run(arguments)).await;
     let run = run.unwrap_or_else(|_| panic!("it started, or hangs: {arguments:?}"));
-    assert!(run.code == 1 || run.code == 2, "{run:?}");
-    let code = run.code;
-    run.expect(code, words);
+    assert!(run.exit_code == 1 || run.exit_code == 2, "{run:?}");
+    let code = run.exit_code;
+    run.expect(code, expected_text);
 }
 
 /// The node's command line with other values for some flags.
-fn with(mut arguments: Vec<String>, changes: &[(&str, &str)]) -> Vec<String> {
+fn with_flags(mut arguments: Vec<String>, changes: &[(&str, &str)]) -> Vec<String> {
     for (flag, value) in changes {
-        let at = arguments.iter().position(|argument| argument == flag).expect("the flag is there");
-        arguments[at + 1] = (*value).to_owned();
+        let index = arguments.iter().position(|argument| argument == flag).expect("the flag is there");
+        arguments[index + 1] = (*value).to_owned();
     }
     arguments
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_that_is_not_the_nodes_own() {
+async fn node_refuses_locked_foreign_or_corrupt_data_directory() {
     let cluster = Cluster::builder().shards(4).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;
     client.put("kept", "x").await.unwrap();
     let arguments = cluster.node(1).arguments(false);
-    let dir = cluster.node(1).data().display().to_string();
-    let elsewhere = format!("127.0.0.1:{}", ports::free());
-    let away: &[(&str, &str)] = &[("--listen", &elsewhere), ("--advertise", &elsewhere)];
+    let dir = cluster.node(1).data_dir().display().to_string();
+    let other_address = format!("127.0.0.1:{}", ports::allocate());
+    let other_address_flags: &[(&str, &str)] =
+        &[("--listen", &other_address), ("--advertise", &other_address)];
 
     // While it runs: another process in the same directory, and on the same port.
-    refused_node(&with(arguments.clone(), away), &["in use", &dir]).await;
+    assert_node_refuses_to_start(&with_flags(arguments.clone(), other_address_flags), &["in use", &dir])
+        .await;
     let empty = cluster.dir().join("empty").display().to_string();
-    let port = cluster.node(1).plan().listen.clone();
-    refused_node(&with(arguments.clone(), &[("--dir", &empty)]), &["cannot listen", &port]).await;
+    let port = cluster.node(1).spec().listen.clone();
+    assert_node_refuses_to_start(
+        &with_flags(arguments.clone(), &[("--dir", &empty)]),
+        &["cannot listen", &port],
+    )
+    .await;
 
     cluster.stop(&[1]).await;
-    refused_node(&with(arguments.clone(), &[("--node", "2")]), &["belongs to node 1", &dir]).await;
+    assert_node_refuses_to_start(
+        &with_flags(arguments.clone(), &[("--node", "2")]),
+        &["belongs to node 1", &dir],
+    )
+    .await;
     let other = "0123456789abcdef0123456789abcdef";
-    refused_node(&with(arguments.clone(), &[("--cluster", other)]), &["belongs to", other, &dir]).await;
+    assert_node_refuses_to_start(
+        &with_flags(arguments.clone(), &[("--cluster", other)]),
+        &["belongs to", other, &dir],
+    )
+    .await;
     let identity = Path::new(&dir).join("identity");
-    let genuine = std::fs::read(&identity).expect("every directory has one");
-    std::fs::write(&identity, newer(&genuine)).expect("it can be written");
-    refused_node(&arguments, &["format 5", "knows 4", &dir]).await;
-    std::fs::write(&identity, [&genuine[..1], b"?", &genuine[2..]].concat()).expect("it can be written");
-    refused_node(&arguments, &["corrupt", "identity"]).await;
-    std::fs::write(&identity, genuine).expect("it can be written");
+    let original = std::fs::read(&identity).expect("every directory has one");
+    std::fs::write(&identity, with_newer_format(&original)).expect("it can be written");
+    assert_node_refuses_to_start(&arguments, &["format 5", "knows 4", &dir]).await;
+    std::fs::write(&identity, [&original[..1], b"?", &original[2..]].concat()).expect("it can be written");
+    assert_node_refuses_to_start(&arguments, &["corrupt", "identity"]).await;
+    std::fs::write(&identity, original).expect("it can be written");
 
     cluster.restart(&[1]);
     cluster.wait_settled(&client).await;
@@ -63,13 +77,13 @@ async fn a_directory_that_is_not_the_nodes_own() {
 
 /// An identity as format 5 would write it: the CRC32C of the file's name and the message, then the message, which begins
 /// with the format.
-fn newer(genuine: &[u8]) -> Vec<u8> {
-    let mut message = genuine[4..].to_vec();
+fn with_newer_format(original: &[u8]) -> Vec<u8> {
+    let mut message = original[4..].to_vec();
     assert_eq!(message[..2], [0x08, 4], "the message begins with format 4");
     message[1] = 5;
-    let mut sealed = crc32c(&[b"identity", &message[..]].concat()).to_le_bytes().to_vec();
-    sealed.extend(message);
-    sealed
+    let mut checksummed = crc32c(&[b"identity", &message[..]].concat()).to_le_bytes().to_vec();
+    checksummed.extend(message);
+    checksummed
 }
 
 fn crc32c(bytes: &[u8]) -> u32 {
@@ -78,9 +92,9 @@ fn crc32c(bytes: &[u8]) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_another_cluster_is_refused_by_the_controller() {
+async fn controller_refuses_node_of_another_cluster() {
     let cluster = Cluster::builder().shards(4).start().await;
-    let address = format!("127.0.0.1:{}", ports::free());
+    let address = format!("127.0.0.1:{}", ports::allocate());
     let fresh = cluster.dir().join("fresh").display().to_string();
     let other = "0123456789abcdef0123456789abcdef";
     let changes: &[(&str, &str)] = &[
@@ -90,16 +104,17 @@ async fn a_node_of_another_cluster_is_refused_by_the_controller() {
         ("--listen", &address),
         ("--advertise", &address),
     ];
-    refused_node(&with(cluster.node(1).arguments(false), changes), &["cluster", other]).await;
+    assert_node_refuses_to_start(&with_flags(cluster.node(1).arguments(false), changes), &["cluster", other])
+        .await;
     let client = cluster.client().await;
-    assert!(cluster.directory(&client).await.node(9).is_none(), "it was recorded all the same");
+    assert!(cluster.registry(&client).await.node(9).is_none(), "it was recorded all the same");
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_at_the_start() {
-    let home = TempDir::new().expect("a temporary directory");
-    let mount = home.path().join("small");
+async fn node_reports_full_disk_at_startup() {
+    let temp_dir = TempDir::new().expect("a temporary directory");
+    let mount = temp_dir.path().join("small");
     std::fs::create_dir(&mount).expect("a temporary directory takes another one");
     let script = "mount -t tmpfs -o size=32k tmpfs \"$0\" && exec \"$@\"";
     let node = [
@@ -126,14 +141,14 @@ async fn a_full_disk_at_the_start() {
             continue;
         }
         let data = mount.join("data");
-        let output = unshare(&binary::flotilla()).args(node).arg(&data).output().expect("unshare runs");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(1), "{said}");
-        assert!(said.to_lowercase().contains("no space left"), "{said}");
-        assert!(said.contains(&data.display().to_string()) && !said.contains("panicked"), "{said}");
+        let output = unshare(&binary::flotilla_path()).args(node).arg(&data).output().expect("unshare runs");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        assert!(stderr.to_lowercase().contains("no space left"), "{stderr}");
+        assert!(stderr.contains(&data.display().to_string()) && !stderr.contains("panicked"), "{stderr}");
         return;
     }
-    flotilla_e2e::did_not_run("a full disk: this machine lets us mount nothing");
+    flotilla_e2e::report_skipped("a full disk: this machine lets us mount nothing");
 }
 
 fn group_and_session(pid: &str) -> (String, String) {
@@ -143,45 +158,45 @@ fn group_and_session(pid: &str) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_up() {
+async fn repeated_up_is_idempotent_and_rejects_conflicts() {
     let _permit = limiter::acquire(Weight::Light).await;
-    let home = TempDir::new().expect("a temporary directory");
-    let (first, second) = (home.path().join("first"), home.path().join("second"));
-    let base = ports::free_run(204, &[1, 2, 3, 101, 102, 103, 201, 202, 203]).to_string();
+    let temp_dir = TempDir::new().expect("a temporary directory");
+    let (first, second) = (temp_dir.path().join("first"), temp_dir.path().join("second"));
+    let base = ports::allocate_with_offsets(204, &[1, 2, 3, 101, 102, 103, 201, 202, 203]).to_string();
     let port: u16 = base.parse().expect("a port");
     let endpoints = format!("127.0.0.1:{},127.0.0.1:{}", port + 1, port + 2);
     let up: &[&str] = &["--base-port", &base, "--shards", "8", "--detach"];
-    let down = Down(&first);
-    local("up", &first, up).await.expect(0, &[&format!("127.0.0.1:{}", port + 1)]);
+    let down = DownGuard(&first);
+    run_local("up", &first, up).await.expect(0, &[&format!("127.0.0.1:{}", port + 1)]);
     binary::run(&["--endpoints", &endpoints, "put", "kept", "x"]).await.expect(0, &[]);
     let pid = std::fs::read_to_string(first.join("node-1/pid")).expect("up wrote it");
-    let ((group, session), (_, own)) = (group_and_session(pid.trim()), group_and_session("self"));
+    let ((group, session), (_, own_session)) = (group_and_session(pid.trim()), group_and_session("self"));
     assert_eq!(group, pid.trim(), "the terminal's signals would reach it");
-    assert_eq!(session, own, "its work in the background would not give way to the other nodes");
+    assert_eq!(session, own_session, "its work in the background would not give way to the other nodes");
 
     // The same ports, another directory: refused by name, and nothing is left half-done.
-    local("up", &second, up).await.expect(1, &[&(port + 1).to_string(), "in use", "--base-port"]);
-    local("down", &second, &[]).await.expect(0, &["nothing is running"]);
+    run_local("up", &second, up).await.expect(1, &[&(port + 1).to_string(), "in use", "--base-port"]);
+    run_local("down", &second, &[]).await.expect(0, &["nothing is running"]);
     // The same directory: there is nothing to do. Other wishes for it: refused.
-    local("up", &first, up).await.expect(0, &[]);
-    local("up", &first, &["--nodes", "5", "--detach"]).await.expect(2, &["--nodes", "3"]);
-    local("up", &first, &["--shards", "9", "--detach"]).await.expect(2, &["--shards", "8"]);
+    run_local("up", &first, up).await.expect(0, &[]);
+    run_local("up", &first, &["--nodes", "5", "--detach"]).await.expect(2, &["--nodes", "3"]);
+    run_local("up", &first, &["--shards", "9", "--detach"]).await.expect(2, &["--shards", "8"]);
     binary::run(&["--endpoints", &endpoints, "get", "kept"]).await.expect(0, &["x"]);
     binary::run(&["--endpoints", &endpoints, "status"]).await.expect(0, &["healthy"]);
 
-    local("down", &first, &[]).await.expect(0, &["stopped 3"]);
-    local("down", &first, &[]).await.expect(0, &["nothing is running"]);
-    let record = first.join("cluster.toml");
-    let genuine = std::fs::read_to_string(&record).expect("up wrote it");
-    std::fs::write(&record, genuine.replace("format = 1", "format = 2")).expect("it can be written");
-    local("up", &first, up).await.expect(1, &["newer", "format 2"]);
-    std::fs::write(&record, genuine).expect("it can be written");
-    local("up", &first, up).await.expect(0, &[]);
+    run_local("down", &first, &[]).await.expect(0, &["stopped 3"]);
+    run_local("down", &first, &[]).await.expect(0, &["nothing is running"]);
+    let cluster_file = first.join("cluster.toml");
+    let original = std::fs::read_to_string(&cluster_file).expect("up wrote it");
+    std::fs::write(&cluster_file, original.replace("format = 1", "format = 2")).expect("it can be written");
+    run_local("up", &first, up).await.expect(1, &["newer", "format 2"]);
+    std::fs::write(&cluster_file, original).expect("it can be written");
+    run_local("up", &first, up).await.expect(0, &[]);
     binary::run(&["--endpoints", &endpoints, "get", "kept"]).await.expect(0, &["x"]);
     drop(down);
     binary::run(&["--endpoints", &endpoints, "--timeout", "1s", "get", "kept"]).await.expect(3, &[]);
-    let full = home.path().join("full");
+    let full = temp_dir.path().join("full");
     std::fs::create_dir(&full).expect("a temporary directory takes another one");
     std::fs::write(full.join("novel.txt"), "x").expect("a temporary directory takes a file");
-    local("up", &full, up).await.expect(1, &["novel.txt", "not empty"]);
+    run_local("up", &full, up).await.expect(1, &["novel.txt", "not empty"]);
 }

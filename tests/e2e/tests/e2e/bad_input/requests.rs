@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use flotilla_e2e::cluster::{Cluster, binary, key_of};
+use flotilla_e2e::cluster::{Cluster, binary, key_in_shard};
 use flotilla_e2e::raw::{command, get, put, write_id};
 use flotilla_proto::ctrl_v1::JoinRequest;
 use flotilla_proto::kv_v1::op::Kind;
@@ -11,7 +11,7 @@ use flotilla_types::limits::{BATCH_OPS_MAX, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, VA
 
 const SHARDS: u32 = 10;
 
-async fn one_group() -> Cluster {
+async fn start_one_group() -> Cluster {
     let cluster = Cluster::builder().shards(SHARDS).start().await;
     cluster.flotilla(&["ctl", "join", "1=1,2,3", "--wait"]).await.expect(0, &["config 1"]);
     cluster.flotilla(&["put", "kept", "as it was"]).await.expect(0, &[]);
@@ -19,10 +19,10 @@ async fn one_group() -> Cluster {
 }
 
 /// The configuration and the data are what they were.
-async fn assert_unharmed(cluster: Cluster) {
-    let shown = cluster.flotilla(&["--json", "ctl", "query"]).await.expect(0, &[]).json();
-    assert_eq!(shown["num"], 1, "{shown}");
-    assert_eq!(shown["groups"], serde_json::json!({ "1": [1, 2, 3] }), "{shown}");
+async fn assert_unchanged(cluster: Cluster) {
+    let json = cluster.flotilla(&["--json", "ctl", "query"]).await.expect(0, &[]).json();
+    assert_eq!(json["num"], 1, "{json}");
+    assert_eq!(json["groups"], serde_json::json!({ "1": [1, 2, 3] }), "{json}");
     cluster.flotilla(&["get", "kept"]).await.expect(0, &["as it was"]);
     let scan = cluster.flotilla(&["--json", "scan"]).await.expect(0, &[]).json();
     assert_eq!(scan["rows"].as_array().map(Vec::len), Some(1), "only the row that was kept: {scan}");
@@ -30,8 +30,8 @@ async fn assert_unharmed(cluster: Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ctl_refuses_what_makes_no_sense() {
-    let cluster = one_group().await;
+async fn ctl_rejects_invalid_arguments() {
+    let cluster = start_one_group().await;
     let cases: &[(&[&str], i32, &[&str])] = &[
         (&["join", "1=1,2,3"], 1, &["group 1", "choose another gid"]),
         (&["join", "0=1"], 2, &["gid", "0"]),
@@ -52,16 +52,16 @@ async fn ctl_refuses_what_makes_no_sense() {
         (&["move", "zero", "1"], 2, &["zero"]),
         (&["query", "42"], 1, &["config 42"]),
     ];
-    for (arguments, code, words) in cases {
-        let line: Vec<&str> = ["ctl"].iter().chain(*arguments).copied().collect();
-        cluster.flotilla(&line).await.expect(*code, words);
+    for (arguments, code, expected_text) in cases {
+        let args: Vec<&str> = ["ctl"].iter().chain(*arguments).copied().collect();
+        cluster.flotilla(&args).await.expect(*code, expected_text);
     }
-    assert_unharmed(cluster).await;
+    assert_unchanged(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_past_its_limits_is_refused() {
-    let cluster = one_group().await;
+async fn cli_rejects_oversized_and_invalid_data() {
+    let cluster = start_one_group().await;
     let long = "k".repeat(KEY_BYTES_MAX + 1);
     let limit = KEY_BYTES_MAX.to_string();
     cluster.flotilla(&["put", &long, "x"]).await.expect(2, &["key", &limit]);
@@ -72,7 +72,7 @@ async fn data_past_its_limits_is_refused() {
     std::fs::write(&file, vec![b'v'; VALUE_BYTES_MAX + 1]).expect("a temporary directory takes a file");
     let stdin = Stdio::from(std::fs::File::open(&file).expect("just written"));
     let endpoints = cluster.endpoints().join(",");
-    let run = binary::run_with(&["--endpoints", &endpoints, "put", "large", "-"], stdin).await;
+    let run = binary::run_with_stdin(&["--endpoints", &endpoints, "put", "large", "-"], stdin).await;
     run.expect(2, &["value", &VALUE_BYTES_MAX.to_string()]);
 
     let lines = cluster.dir().join("lines");
@@ -87,50 +87,50 @@ async fn data_past_its_limits_is_refused() {
     cluster.flotilla(&["put", "brief", "x", "--ttl", "0"]).await.expect(2, &["--ttl", "from 1ms"]);
     cluster.flotilla(&["delete", "nothing there"]).await.expect(1, &["no such key"]);
     cluster.flotilla(&["cas", "kept", "something else", "x"]).await.expect(1, &["not changed"]);
-    assert_unharmed(cluster).await;
+    assert_unchanged(cluster).await;
 }
 
 /// A reply to a command that is sent once, to the leader of group 1.
-async fn reply(cluster: &Cluster, command: CommandRequest) -> kv::Reply {
+async fn send_to_group(cluster: &Cluster, command: CommandRequest) -> kv::Reply {
     cluster.command(&[1], &command).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nonsense_over_grpc_is_refused_and_harms_nobody() {
-    let cluster = one_group().await;
+async fn invalid_grpc_requests_are_rejected_without_side_effects() {
+    let cluster = start_one_group().await;
     let leader = cluster.wait_leader(1).await;
     let invalid: Vec<(&str, CommandRequest)> = vec![
         ("no operation", CommandRequest::default()),
         ("an empty key", get("")),
         ("a write without an id", CommandRequest { id: None, ..put(write_id(1, 1), "key", "x") }),
         ("an empty batch", command(Some(write_id(2, 1)), Kind::Batch(kv::Batch::default()))),
-        ("a batch over several shards", batch([key_of(0, SHARDS, 0), key_of(9, SHARDS, 0)])),
+        ("a batch over several shards", batch([key_in_shard(0, SHARDS, 0), key_in_shard(9, SHARDS, 0)])),
     ];
     for (name, command) in invalid {
-        let reply = reply(&cluster, command).await;
+        let reply = send_to_group(&cluster, command).await;
         assert_eq!(reply.code(), Code::Invalid, "{name}: {reply:?}");
         assert!(!reply.message.is_empty(), "{name}: refused without a word");
     }
-    let reply = reply(&cluster, batch(vec!["key".to_owned(); BATCH_OPS_MAX + 1])).await;
+    let reply = send_to_group(&cluster, batch(vec!["key".to_owned(); BATCH_OPS_MAX + 1])).await;
     assert_eq!(reply.code(), Code::TooLarge, "{reply:?}");
     assert!(reply.message.contains(&BATCH_OPS_MAX.to_string()), "{}", reply.message);
 
-    let strange_group = CommandRequest { gid: 42, ..get("kept") };
+    let unknown_group = CommandRequest { gid: 42, ..get("kept") };
     let CommandResponse { reply } =
-        cluster.kv(leader).command(strange_group).await.expect("an answer").into_inner();
+        cluster.kv_client(leader).command(unknown_group).await.expect("an answer").into_inner();
     let reply = reply.expect("a reply");
     assert!(!reply.is_outcome() && reply.message.contains("42"), "{reply:?}");
 
-    let bodiless = cluster.ctrl(leader).join(JoinRequest { request_id: 1, join: None }).await;
+    let bodiless = cluster.ctrl_client(leader).join(JoinRequest { request_id: 1, join: None }).await;
     match bodiless {
         Err(status) => assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}"),
         // It does not lead the controller, and says who does.
-        Ok(answer) => assert!(answer.get_ref().response.is_none(), "{answer:?}"),
+        Ok(response) => assert!(response.get_ref().response.is_none(), "{response:?}"),
     }
     let huge = put(write_id(3, 1), "huge", vec![0; MESSAGE_BYTES_MAX + 1]);
-    let status = cluster.kv(leader).command(huge).await.expect_err("a message past the limit");
+    let status = cluster.kv_client(leader).command(huge).await.expect_err("a message past the limit");
     assert!(!status.message().is_empty(), "{status:?}");
-    assert_unharmed(cluster).await;
+    assert_unchanged(cluster).await;
 }
 
 fn batch(keys: impl IntoIterator<Item = String>) -> CommandRequest {

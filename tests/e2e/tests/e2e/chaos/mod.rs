@@ -1,4 +1,4 @@
-//! `flotilla-lab chaos`, shortly: the harness works, the cluster holds, nothing stays. Most of it needs
+//! `flotilla-lab run_chaos`, shortly: the harness works, the cluster holds, nothing stays. Most of it needs
 //! nothing of the machine; what needs root is in [`namespaces`].
 
 mod leftovers;
@@ -7,112 +7,115 @@ mod namespaces;
 use std::fs;
 use std::path::Path;
 
-use flotilla_e2e::cluster::binary::{Run, lab, lab_in};
+use flotilla_e2e::cluster::binary::{CommandOutput, run_lab, run_lab_with_env};
 use flotilla_e2e::cluster::limiter::{self, Weight};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY, Seaweed};
 use tokio::sync::RwLock;
 
-/// Every start of `flotilla-lab chaos` removes what killed runs have left. The test that inspects such
+/// Every start of `flotilla-lab run_chaos` removes what killed runs have left. The test that inspects such
 /// leftovers holds this lock for writing; all others hold it for reading. Acquire it before the limiter's
 /// permit.
-static SWEEP: RwLock<()> = RwLock::const_new(());
+static CLEANUP_LOCK: RwLock<()> = RwLock::const_new(());
 
 /// As small as a cluster gets.
-const SMALL: [&str; 4] = ["--nodes", "3", "--groups", "2"];
+const SMALL_CLUSTER: [&str; 4] = ["--nodes", "3", "--groups", "2"];
 
 /// All on 127.0.0.1, and little load.
 const LOOPBACK: [&str; 3] = ["--loopback", "--clients", "6"];
 
 /// One run in this folder.
-async fn chaos(dir: &Path, more: &[&[&str]]) -> Run {
-    chaos_in(dir, more, &[]).await
+async fn run_chaos(dir: &Path, extra_args: &[&[&str]]) -> CommandOutput {
+    run_chaos_with_env(dir, extra_args, &[]).await
 }
 
 /// The same, with these variables in its environment.
-async fn chaos_in(dir: &Path, more: &[&[&str]], variables: &[(&str, &str)]) -> Run {
+async fn run_chaos_with_env(dir: &Path, extra_args: &[&[&str]], env_vars: &[(&str, &str)]) -> CommandOutput {
     let dir = dir.display().to_string();
     let common = ["--json", "chaos", "--dir", &dir];
-    let all = [&common[..], &more.concat()].concat();
+    let all = [&common[..], &extra_args.concat()].concat();
     let weight = if all.contains(&"--loopback") { Weight::Medium } else { Weight::Heavy };
-    let _sweep = SWEEP.read().await;
+    let _cleanup_guard = CLEANUP_LOCK.read().await;
     let _permit = limiter::acquire(weight).await;
-    lab_in(&all, variables).await
+    run_lab_with_env(&all, env_vars).await
 }
 
 /// What the run left in its folder.
-fn left(dir: &Path) -> Vec<String> {
+fn remaining_files(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).expect("a temporary directory can be read").flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_short_run_holds_and_leaves_nothing() {
+async fn short_run_passes_and_cleans_up() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let faults =
         "kill,kill_all,pause,partition_halves,partition_one_way,cut_clients,reset,delay,half_open,wipe";
-    let run =
-        chaos(dir.path(), &[&SMALL, &LOOPBACK, &["--seconds", "5", "--each", "--faults", faults]]).await;
-    let said = run.expect(0, &["running"]).json();
-    assert!(said["acknowledged"].as_u64() > Some(100), "{said}");
-    assert!(said["changes"].as_u64() > Some(0), "groups and shards move: {said}");
+    let run = run_chaos(
+        dir.path(),
+        &[&SMALL_CLUSTER, &LOOPBACK, &["--seconds", "5", "--each", "--faults", faults]],
+    )
+    .await;
+    let report = run.expect(0, &["running"]).json();
+    assert!(report["acknowledged"].as_u64() > Some(100), "{report}");
+    assert!(report["changes"].as_u64() > Some(0), "groups and shards move: {report}");
     assert!(
-        said["faults"].as_array().is_some_and(|struck| struck.len() >= faults.split(',').count()),
-        "faults strike: {said}"
+        report["faults"].as_array().is_some_and(|injected| injected.len() >= faults.split(',').count()),
+        "faults strike: {report}"
     );
-    assert_eq!(said["verdicts"].as_array().map(Vec::len), Some(4), "{said}");
-    assert_eq!(left(dir.path()), Vec::<String>::new());
+    assert_eq!(report["verdicts"].as_array().map(Vec::len), Some(4), "{report}");
+    assert_eq!(remaining_files(dir.path()), Vec::<String>::new());
 }
 
 /// Scenario F22, from outside: whoever drives a migration is killed and paused, and the freeze does not
 /// outlive the job.
 #[tokio::test(flavor = "multi_thread")]
-async fn migrations_all_the_time_and_the_last_one_is_whole() {
+async fn continuous_migrations_under_faults_produce_consistent_dumps() {
     let Some(store) = Seaweed::start("dumps") else { return };
     let dir = tempfile::tempdir().expect("a temporary directory");
     let endpoint = store.endpoint();
-    let variables = [
+    let env_vars = [
         ("AWS_ENDPOINT_URL", &endpoint[..]),
         ("AWS_ACCESS_KEY_ID", ACCESS_KEY),
         ("AWS_SECRET_ACCESS_KEY", SECRET_KEY),
     ];
-    let more = ["--seconds", "12", "--faults", "kill,pause", "--migrations", "dumps"];
-    let run = chaos_in(dir.path(), &[&SMALL, &LOOPBACK, &more], &variables).await;
-    let said = run.expect(0, &["running"]).json();
-    assert!(said["migrations"]["done"].as_u64() >= Some(1), "{said}");
-    assert!(said["verdicts"][4].as_str().is_some_and(|line| line.contains("judged as cuts")), "{said}");
-    assert!(said["acknowledged"].as_u64() > Some(100), "{said}");
+    let extra_args = ["--seconds", "12", "--faults", "kill,pause", "--migrations", "dumps"];
+    let run = run_chaos_with_env(dir.path(), &[&SMALL_CLUSTER, &LOOPBACK, &extra_args], &env_vars).await;
+    let report = run.expect(0, &["running"]).json();
+    assert!(report["migrations"]["done"].as_u64() >= Some(1), "{report}");
+    assert!(report["verdicts"][4].as_str().is_some_and(|line| line.contains("judged as cuts")), "{report}");
+    assert!(report["acknowledged"].as_u64() > Some(100), "{report}");
 }
 
 /// The saboteur: a run that must fail, fails, says why, and keeps what shows it.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_wrong_fails_the_run_and_stays_to_be_looked_at() {
+async fn violation_fails_the_run_and_keeps_its_history() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let more = ["--seconds", "1", "--faults", "", "--no-moves", "--floor", "1e9"];
-    chaos(dir.path(), &[&SMALL, &LOOPBACK, &more])
+    let extra_args = ["--seconds", "1", "--faults", "", "--no-moves", "--floor", "1e9"];
+    run_chaos(dir.path(), &[&SMALL_CLUSTER, &LOOPBACK, &extra_args])
         .await
         .expect(1, &["floor", "wanted", "logs and data are in"]);
-    let folders = left(dir.path());
-    assert_eq!(folders.len(), 1, "{folders:?}");
-    let record = fs::read_to_string(dir.path().join(&folders[0]).join("record.jsonl")).expect("a record");
+    let dirs = remaining_files(dir.path());
+    assert_eq!(dirs.len(), 1, "{dirs:?}");
+    let history = fs::read_to_string(dir.path().join(&dirs[0]).join("record.jsonl")).expect("a record");
     assert!(
-        record.lines().next().is_some_and(|line| line.contains("\"line\":\"run\"")),
+        history.lines().next().is_some_and(|line| line.contains("\"line\":\"run\"")),
         "the first line says what was run"
     );
-    assert!(record.contains("\"line\":\"violation\""));
+    assert!(history.contains("\"line\":\"violation\""));
     // Judged again, with and without what was wrong.
     let file = dir.path().join("again.jsonl").display().to_string();
-    fs::write(&file, &record).expect("a new file");
-    lab(&["check", "--history", &file]).await.expect(1, &["NOT everything holds", "floor"]);
-    let good = record.split_inclusive('\n').filter(|line| !line.contains("\"line\":\"violation\""));
+    fs::write(&file, &history).expect("a new file");
+    run_lab(&["check", "--history", &file]).await.expect(1, &["NOT everything holds", "floor"]);
+    let good = history.split_inclusive('\n').filter(|line| !line.contains("\"line\":\"violation\""));
     fs::write(&file, good.collect::<String>()).expect("a new file");
-    lab(&["check", "--history", &file]).await.expect(0, &["everything holds"]);
+    run_lab(&["check", "--history", &file]).await.expect(0, &["everything holds"]);
 }
 
 #[tokio::test]
-async fn misuse_is_told_before_anything_is_started() {
-    let _sweep = SWEEP.read().await;
-    lab(&["chaos", "--faults", "kil,nonsense"]).await.expect(2, &["nonsense", "rolling_restart"]);
-    lab(&["chaos", "--nodes", "2"]).await.expect(2, &["--nodes"]);
-    lab(&["chaos", "--migrations", "dumps"]).await.expect(2, &["--migrations", "AWS_ENDPOINT_URL"]);
-    lab(&["chaos", "--list"]).await.expect(0, &["power_loss", "this machine"]);
+async fn invalid_arguments_are_rejected_before_startup() {
+    let _cleanup_guard = CLEANUP_LOCK.read().await;
+    run_lab(&["chaos", "--faults", "kil,nonsense"]).await.expect(2, &["nonsense", "rolling_restart"]);
+    run_lab(&["chaos", "--nodes", "2"]).await.expect(2, &["--nodes"]);
+    run_lab(&["chaos", "--migrations", "dumps"]).await.expect(2, &["--migrations", "AWS_ENDPOINT_URL"]);
+    run_lab(&["chaos", "--list"]).await.expect(0, &["power_loss", "this machine"]);
 }

@@ -2,101 +2,104 @@
 
 use std::time::Duration;
 
-use flotilla_e2e::hostile::h2::{self, PREFACE, Raw};
+use flotilla_e2e::hostile::h2::{self, PREFACE, RawConnection};
 use flotilla_e2e::raw;
 use flotilla_proto::kv_v1::{CommandRequest, CommandStreamRequest, TaggedCommand};
 use flotilla_types::Wire;
 use tokio::time::sleep;
 
-use super::fixture::Fixture;
+use super::fixture::AttackFixture;
 
 /// How many connections one attacker opens.
 const CONNECTIONS: usize = 1000;
 /// How long a node listens to somebody who has not said the preface.
-const HELLO_MAX: Duration = Duration::from_secs(10);
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A value that fills windows.
 const VALUE_BYTES: usize = 4 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_silent_connections() {
-    let fixture = Fixture::begin().await;
-    fixture.limit_files();
-    fixture.attack("silence", silence(&fixture.target)).await;
-    fixture.attack("a byte now and then", trickle(&fixture.target)).await;
-    fixture.end().await;
+async fn node_survives_idle_and_trickling_connections() {
+    let fixture = AttackFixture::setup().await;
+    fixture.limit_open_files();
+    fixture.attack("silence", idle_connections(&fixture.target)).await;
+    fixture.attack("a byte now and then", trickle_preface(&fixture.target)).await;
+    fixture.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn streams_that_nobody_reads() {
-    let fixture = Fixture::begin().await;
+async fn node_survives_unread_and_idle_streams() {
+    let fixture = AttackFixture::setup().await;
     let client = fixture.cluster.client().await;
     client.put("large", vec![7; VALUE_BYTES]).await.expect("it is within the limits");
-    fixture.attack("unread answers", unread(&fixture.target)).await;
-    fixture.attack("idle streams", idle(&fixture.target)).await;
-    fixture.end().await;
+    fixture.attack("unread answers", unread_responses(&fixture.target)).await;
+    fixture.attack("idle streams", idle_streams(&fixture.target)).await;
+    fixture.finish().await;
 }
 
-async fn silence(at: &str) {
+async fn idle_connections(address: &str) {
     let mut silent = Vec::new();
     for _ in 0..CONNECTIONS {
-        silent.push(Raw::connect(at).await);
+        silent.push(RawConnection::connect(address).await);
     }
-    sleep(HELLO_MAX + Duration::from_secs(2)).await;
-    let mut kept = 0;
-    for raw in &mut silent {
-        let (_, hung_up) = raw.drain(Duration::from_millis(1)).await;
-        kept += usize::from(!hung_up);
+    sleep(PREFACE_TIMEOUT + Duration::from_secs(2)).await;
+    let mut open = 0;
+    for connection in &mut silent {
+        let (_, is_closed) = connection.drain(Duration::from_millis(1)).await;
+        open += usize::from(!is_closed);
     }
-    assert!(kept < CONNECTIONS / 10, "{kept} of {CONNECTIONS} are still listened to after {HELLO_MAX:?}");
+    assert!(
+        open < CONNECTIONS / 10,
+        "{open} of {CONNECTIONS} are still listened to after {PREFACE_TIMEOUT:?}"
+    );
 }
 
-async fn trickle(at: &str) {
+async fn trickle_preface(address: &str) {
     let mut slow = Vec::new();
     for _ in 0..CONNECTIONS {
-        slow.push(Raw::connect(at).await);
+        slow.push(RawConnection::connect(address).await);
     }
     for byte in PREFACE.chunks(2) {
-        for raw in &mut slow {
-            raw.say(byte).await;
+        for connection in &mut slow {
+            connection.write(byte).await;
         }
         sleep(Duration::from_secs(1)).await;
     }
 }
 
 // A window of nothing: whatever is asked cannot be sent.
-async fn unread(at: &str) {
+async fn unread_responses(address: &str) {
     let no_window = [0, 4, 0, 0, 0, 0];
     let get = CommandRequest { gid: 1, ..raw::get("large") };
     let commands = (0..100).map(|tag| TaggedCommand { tag, command: Some(get.clone()) }).collect();
-    let message = h2::honest(&CommandStreamRequest { commands }.to_bytes());
-    let mut kept = Vec::new();
+    let message = h2::valid_grpc_message(&CommandStreamRequest { commands }.to_bytes());
+    let mut open = Vec::new();
     for _ in 0..4 {
-        let mut raw = Raw::greet(at, &no_window).await;
-        let headers = h2::call("/flotilla.kv.v1.ShardKvService/CommandStream", &[]);
-        raw.send(1, &headers, &message, false).await;
-        kept.push(raw);
+        let mut connection = RawConnection::handshake(address, &no_window).await;
+        let headers = h2::grpc_headers("/flotilla.kv.v1.ShardKvService/CommandStream", &[]);
+        connection.send_request(1, &headers, &message, false).await;
+        open.push(connection);
     }
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(kept.len(), 4, "they are open until now");
+    assert_eq!(open.len(), 4, "they are open until now");
 }
 
-async fn idle(at: &str) {
-    let mut kept = Vec::new();
+async fn idle_streams(address: &str) {
+    let mut open = Vec::new();
     for path in [
         "kv.v1.ShardKvService/CommandStream",
         "raft.v1.RaftService/StreamAppend",
         "raft.v1.RaftService/StreamHeartbeats",
         "ctrl.v1.ShardCtrlerService/WatchConfig",
     ] {
-        let headers = h2::call(&format!("/flotilla.{path}"), &[]);
-        let mut raw = Raw::greet(at, &[]).await;
+        let headers = h2::grpc_headers(&format!("/flotilla.{path}"), &[]);
+        let mut connection = RawConnection::handshake(address, &[]).await;
         for stream in (1..4000).step_by(2) {
-            if !raw.send(stream, &headers, &h2::honest(&[]), false).await {
+            if !connection.send_request(stream, &headers, &h2::valid_grpc_message(&[]), false).await {
                 break;
             }
         }
-        kept.push(raw);
+        open.push(connection);
     }
     sleep(Duration::from_secs(3)).await;
-    assert_eq!(kept.len(), 4, "they are open until now");
+    assert_eq!(open.len(), 4, "they are open until now");
 }

@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 use flotilla_objstore::{Location, RequestOptions, Target};
 use serde_json::Value;
 
-use super::fixture::{FAST, Fixture, SLOW, Store, is};
+use super::fixture::{FAST_ARGS, MigrationFixture, SLOW_ARGS, TestStore, is_in_state};
 use flotilla_test_support::seaweed::{ACCESS_KEY, SECRET_KEY};
 
 /// Scenarios 1 and 20: states and progress in order; no key anywhere.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_whole_flow_is_told_in_order() {
-    let Some(fixture) = Fixture::new().await else { return };
-    fixture.start("whole", SLOW).await;
-    let told = fixture.cluster.flotilla(&["--json", "migration", "watch"]).await;
+async fn watch_reports_states_and_progress_in_order() {
+    let Some(fixture) = MigrationFixture::new().await else { return };
+    fixture.start("whole", SLOW_ARGS).await;
+    let watch_output = fixture.cluster.flotilla(&["--json", "migration", "watch"]).await;
     let lines: Vec<Value> =
-        told.out.lines().map(|line| serde_json::from_str(line).expect("JSON lines")).collect();
+        watch_output.stdout.lines().map(|line| serde_json::from_str(line).expect("JSON lines")).collect();
     let progress: Vec<u64> = lines.iter().filter_map(|line| line["progress"].as_u64()).collect();
     assert!(progress.is_sorted() && progress.last() == Some(&100), "{progress:?}");
     let mut states: Vec<&str> = lines.iter().filter_map(|line| line["state"].as_str()).collect();
@@ -24,19 +24,19 @@ async fn a_whole_flow_is_told_in_order() {
     let mut order = ["init", "setup", "dump", "upload", "done"].into_iter();
     assert!(states.iter().all(|state| order.any(|next| next == *state)), "out of order: {states:?}");
     assert!(states.ends_with(&["dump", "upload", "done"]), "{states:?}");
-    for (state, least, most) in [("setup", 1, 19), ("dump", 20, 49), ("upload", 50, 99)] {
-        let within = |line: &&Value| (least..=most).contains(&line["progress"].as_u64().unwrap_or(0));
+    for (state, min, max) in [("setup", 1, 19), ("dump", 20, 49), ("upload", 50, 99)] {
+        let is_in_range = |line: &&Value| (min..=max).contains(&line["progress"].as_u64().unwrap_or(0));
         assert!(
-            lines.iter().filter(|line| line["state"] == state).all(|line| within(&line)),
+            lines.iter().filter(|line| line["state"] == state).all(|line| is_in_range(&line)),
             "{state}: {progress:?}"
         );
     }
     fixture.verify("whole").await;
-    fixture.assert_tidy("whole").await;
+    fixture.assert_cleaned_up("whole").await;
     let logs: String =
         fixture.cluster.nodes().iter().map(|node| fixture.cluster.node(*node).log_text()).collect();
     for secret in [ACCESS_KEY, SECRET_KEY, "X-Amz-Signature"] {
-        assert!(!told.out.contains(secret) && !logs.contains(secret), "{secret} got out");
+        assert!(!watch_output.stdout.contains(secret) && !logs.contains(secret), "{secret} got out");
     }
     fixture
         .cluster
@@ -45,7 +45,7 @@ async fn a_whole_flow_is_told_in_order() {
             "start",
             &fixture.store.url("whole"),
             "--credentials-file",
-            &fixture.store.keys(),
+            &fixture.store.credentials_file(),
         ])
         .await
         .expect(1, &["MANIFEST"]);
@@ -53,105 +53,110 @@ async fn a_whole_flow_is_told_in_order() {
 
 /// Scenarios 2 and 16: cancelled in every state, from every node; a move that was asked for waits.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cancellation_undoes_everything() {
-    let Some(fixture) = Fixture::new().await else { return };
+async fn cancel_in_any_state_thaws_and_cleans_up() {
+    let Some(fixture) = MigrationFixture::new().await else { return };
     fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["nothing to cancel"]);
     for state in ["init", "setup", "dump", "upload"] {
-        cancel_in(&fixture, state).await;
+        cancel_in_state(&fixture, state).await;
     }
-    fixture.start("move", SLOW).await;
-    fixture.until("frozen", |status| status["state"] == "dump").await;
+    fixture.start("move", SLOW_ARGS).await;
+    fixture.wait_status("frozen", |status| status["state"] == "dump").await;
     fixture.cluster.flotilla(&["ctl", "move", "0", "2"]).await.expect(0, &["committed"]);
     // The thaw comes while the state is still `dump`.
     let status = fixture.status().await;
     assert!(status["freeze"]["read_only_ms"].is_u64(), "the move did not wait for the thaw: {status}");
-    assert_eq!(fixture.over().await["state"], "done");
+    assert_eq!(fixture.wait_finished().await["state"], "done");
     fixture.verify("move").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cancellation_undoes_everything_at_a_migration_store() {
-    let Some(store) = Store::start() else { return };
-    cancel_in(&Fixture::with(store.behind_migration_store()).await, "upload").await;
+async fn cancel_cleans_up_via_migration_store() {
+    let Some(store) = TestStore::start() else { return };
+    cancel_in_state(&MigrationFixture::with_store(store.behind_migration_store()).await, "upload").await;
 }
 
-async fn cancel_in(fixture: &Fixture, state: &str) {
-    fixture.start(state, SLOW).await;
+async fn cancel_in_state(fixture: &MigrationFixture, state: &str) {
+    fixture.start(state, SLOW_ARGS).await;
     if state == "upload" {
-        fixture.until_in_parts(state).await;
+        fixture.wait_multipart_upload(state).await;
     } else if state != "init" {
-        fixture.until(state, |status| is(status, state) || status["state"] == "upload").await;
+        fixture.wait_status(state, |status| is_in_state(status, state) || status["state"] == "upload").await;
     }
     fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["cancelled 1"]);
-    let began = Instant::now();
-    fixture.writable_again().await;
-    assert!(began.elapsed() < Duration::from_secs(5), "writes waited {:?}", began.elapsed());
-    let over = fixture.over().await;
-    assert_eq!(over["state"], "cancelled", "{over}");
-    assert_eq!(over["paused"], false, "{over}");
-    fixture.assert_tidy(state).await;
+    let started = Instant::now();
+    fixture.wait_writable().await;
+    assert!(started.elapsed() < Duration::from_secs(5), "writes waited {:?}", started.elapsed());
+    let final_status = fixture.wait_finished().await;
+    assert_eq!(final_status["state"], "cancelled", "{final_status}");
+    assert_eq!(final_status["paused"], false, "{final_status}");
+    fixture.assert_cleaned_up(state).await;
     fixture.cluster.flotilla(&["migration", "cancel"]).await.expect(0, &["nothing to cancel"]);
 }
 
 /// What a sender leaves that dies between creating an upload and recording it.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upload_that_nobody_recorded_goes_in_the_end() {
-    let Some(fixture) = Fixture::new().await else { return };
-    fixture.try_start("first", FAST).await.expect(0, &[]);
+async fn unrecorded_multipart_upload_is_aborted() {
+    let Some(fixture) = MigrationFixture::new().await else { return };
+    fixture.try_start("first", FAST_ARGS).await.expect(0, &[]);
     let first = fixture.store.manifest("first");
     let key = first["files"][0]["key"].as_str().expect("a file").replacen("m1-", "m2-", 1);
-    let (url, credentials_file) = (fixture.store.url("second"), Some(fixture.store.keys().into()));
+    let (url, credentials_file) =
+        (fixture.store.url("second"), Some(fixture.store.credentials_file().into()));
     let target =
         Target::open(&Location { url, credentials_file, external_id: None }, RequestOptions::default());
     let target = target.expect("the keys are right");
-    let leave_one = async |_: &Value| {
+    let create_orphan = async |_: &Value| {
         target.create_upload(&key, 1).await.expect("the store takes it");
-        assert_eq!(target.uploads("m2-").await.expect("the store lists").len(), 1);
+        assert_eq!(target.list_uploads("m2-").await.expect("the store lists").len(), 1);
     };
-    fixture.start_held("second", leave_one).await;
-    assert_eq!(fixture.over().await["state"], "done");
+    fixture.start_with_lock_held("second", create_orphan).await;
+    assert_eq!(fixture.wait_finished().await["state"], "done");
     fixture.verify("second").await;
-    fixture.assert_tidy("second").await;
+    fixture.assert_cleaned_up("second").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dump_that_has_lost_an_object_is_not_done() {
-    let Some(fixture) = Fixture::new().await else { return };
-    let (url, credentials_file) = (fixture.store.url("robbed"), Some(fixture.store.keys().into()));
+async fn migration_fails_if_an_uploaded_object_is_missing() {
+    let Some(fixture) = MigrationFixture::new().await else { return };
+    let (url, credentials_file) =
+        (fixture.store.url("robbed"), Some(fixture.store.credentials_file().into()));
     let target =
         Target::open(&Location { url, credentials_file, external_id: None }, RequestOptions::default());
     let target = target.expect("the keys are right");
     // Some seconds for each file, one after the other.
     fixture.start("robbed", &["--upload-bytes-per-second=300000", "--parallel-parts=1"]).await;
-    let sent = |status: &Value| status["files_done"].as_u64().unwrap_or(0);
-    let mut gone = 0;
-    fixture.until("a file is sent", |status| sent(status) > 0).await;
-    for object in target.objects("").await.expect("the store lists") {
+    let files_done = |status: &Value| status["files_done"].as_u64().unwrap_or(0);
+    let mut deleted = 0;
+    fixture.wait_status("a file is sent", |status| files_done(status) > 0).await;
+    for object in target.list_objects("").await.expect("the store lists") {
         target.delete(&object.key).await.expect("the store deletes");
-        gone += 1;
+        deleted += 1;
     }
-    assert!(gone > 1, "the plan and a file");
-    let over = fixture.over().await;
+    assert!(deleted > 1, "the plan and a file");
+    let final_status = fixture.wait_finished().await;
     assert_eq!(
-        (&over["state"], &over["error"]["code"]),
+        (&final_status["state"], &final_status["error"]["code"]),
         (&"error".into(), &"object_missing".into()),
-        "{over}"
+        "{final_status}"
     );
     assert!(!target.has_manifest().await.expect("the store answers"));
 }
 
 /// Scenarios 7 and 8: whoever drives it, or dumps or sends a group, dies in every state; it goes on.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_death_does_not_end_it() {
-    let Some(fixture) = Fixture::new().await else { return };
+async fn migration_survives_node_crash_in_every_state() {
+    let Some(fixture) = MigrationFixture::new().await else { return };
     let kill_owner = async |found: &Value| {
         let owner = [found["owner"]["node"].as_u64().expect("it is owned")];
         fixture.cluster.kill9(&owner);
         fixture.cluster.restart(&owner);
     };
-    fixture.start_held("init", kill_owner).await;
-    let over = fixture.over().await;
-    assert!(over["state"] == "done" && over["owner"]["epoch"].as_u64() > Some(1), "{over}");
+    fixture.start_with_lock_held("init", kill_owner).await;
+    let final_status = fixture.wait_finished().await;
+    assert!(
+        final_status["state"] == "done" && final_status["owner"]["epoch"].as_u64() > Some(1),
+        "{final_status}"
+    );
     fixture.verify("init").await;
     for (i, (state, owner)) in
         [("setup", true), ("dump", true), ("dump", false), ("upload", true), ("upload", false)]
@@ -159,22 +164,24 @@ async fn a_death_does_not_end_it() {
             .enumerate()
     {
         let prefix = format!("death{i}");
-        fixture.start(&prefix, SLOW).await;
-        let busy = |status: &Value| status["groups"][0]["node"].as_u64().filter(|node| *node > 0);
+        fixture.start(&prefix, SLOW_ARGS).await;
+        let worker_node = |status: &Value| status["groups"][0]["node"].as_u64().filter(|node| *node > 0);
         let found = fixture
-            .until(state, |status| {
-                let there = if owner { status["owner"]["leased"] == true } else { busy(status).is_some() };
-                there && (is(status, state) || status["state"] == "upload")
+            .wait_status(state, |status| {
+                let is_assigned =
+                    if owner { status["owner"]["leased"] == true } else { worker_node(status).is_some() };
+                is_assigned && (is_in_state(status, state) || status["state"] == "upload")
             })
             .await;
-        let node = if owner { found["owner"]["node"].as_u64() } else { busy(&found) }.expect("found above");
+        let node =
+            if owner { found["owner"]["node"].as_u64() } else { worker_node(&found) }.expect("found above");
         fixture.cluster.kill9(&[node]);
         tokio::time::sleep(Duration::from_secs(1)).await;
         fixture.cluster.restart(&[node]);
-        let over = fixture.over().await;
-        assert_eq!(over["state"], "done", "node {node} killed in {state}: {over}");
+        let final_status = fixture.wait_finished().await;
+        assert_eq!(final_status["state"], "done", "node {node} killed in {state}: {final_status}");
         fixture.verify(&prefix).await;
-        fixture.assert_tidy(&prefix).await;
+        fixture.assert_cleaned_up(&prefix).await;
     }
     drop(fixture.store);
 }

@@ -6,14 +6,14 @@
 
 mod bench;
 mod consistency;
+mod errors;
 mod fixture;
 mod flow;
 mod freeze;
 mod node_loss;
+mod object_store;
 mod outages;
 mod progress;
-mod refused;
 mod rest_api;
 mod restore;
 mod resume;
-mod store;

@@ -3,5 +3,5 @@
 mod balance;
 mod drain;
 mod manual;
-mod refused;
+mod refusals;
 mod repair;

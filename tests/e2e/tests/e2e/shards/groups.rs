@@ -2,41 +2,42 @@
 
 use std::time::Duration;
 
-use flotilla_checker::history::Outcome;
-use flotilla_checker::{Limits, judge_within};
+use flotilla_checker::history::OpOutcome;
+use flotilla_checker::{CheckLimits, check_history_with_limits};
 use flotilla_e2e::cluster::limiter::{self, Weight};
-use flotilla_e2e::cluster::{Cluster, TINY_SNAPSHOT_ENTRIES, key_of, shards_of};
-use flotilla_e2e::load::{Appenders, Sharers};
+use flotilla_e2e::cluster::{Cluster, TINY_SNAPSHOT_ENTRIES, key_in_shard, shards_of};
+use flotilla_e2e::load::{Appenders, RandomClients};
 use flotilla_e2e::proxy::LinkFaults;
-use flotilla_e2e::rows::{assert_scan, get_all, put_all, rows};
+use flotilla_e2e::rows::{assert_get_all, assert_scan, make_rows, put_all};
 
-use super::{FAR, NEAR};
+use super::{CONTROLLER_NODES, OTHER_NODES};
 
 const SHARDS: u32 = 10;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b1_static_groups() {
+async fn each_group_serves_only_its_own_shards() {
     let cluster = Cluster::builder().nodes(6).shards(SHARDS).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, NEAR), (2, FAR)]).await;
+    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, OTHER_NODES)]).await;
     let config = cluster.config(&client).await;
-    let keys: Vec<String> = (0..SHARDS).map(|shard| key_of(shard, SHARDS, 0)).collect();
+    let keys: Vec<String> = (0..SHARDS).map(|shard| key_in_shard(shard, SHARDS, 0)).collect();
     for key in &keys {
         client.put(key.clone(), format!("value of {key}")).await.unwrap();
     }
 
-    cluster.kill9(FAR);
-    let hasty = client.with_timeout(Duration::from_secs(2));
-    let answers =
-        keys.iter().map(async |key| hasty.get(key.clone()).await.map(|found| found.map(|found| found.value)));
-    let answers = futures::future::join_all(answers).await;
-    for ((shard, key), answer) in (0..SHARDS).zip(&keys).zip(answers) {
+    cluster.kill9(OTHER_NODES);
+    let short_timeout_client = client.with_timeout(Duration::from_secs(2));
+    let responses = keys.iter().map(async |key| {
+        short_timeout_client.get(key.clone()).await.map(|found| found.map(|found| found.value))
+    });
+    let responses = futures::future::join_all(responses).await;
+    for ((shard, key), response) in (0..SHARDS).zip(&keys).zip(responses) {
         let alive = shards_of(&config, 1).contains(&shard);
-        assert_eq!(answer.is_ok(), alive, "{key} of shard {shard}: {answer:?}");
-        assert!(!alive || answer.unwrap().unwrap() == format!("value of {key}"), "{key}");
+        assert_eq!(response.is_ok(), alive, "{key} of shard {shard}: {response:?}");
+        assert!(!alive || response.unwrap().unwrap() == format!("value of {key}"), "{key}");
     }
 
-    cluster.restart(FAR);
+    cluster.restart(OTHER_NODES);
     for key in &keys {
         let found = client.get(key.clone()).await.unwrap().expect("it was put");
         assert_eq!(found.value, format!("value of {key}"));
@@ -45,42 +46,42 @@ async fn b1_static_groups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b2_data_follows_joins_and_leaves() {
+async fn data_follows_joins_and_leaves() {
     let cluster = Cluster::builder().nodes(6).shards(SHARDS).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, FAR)]).await;
-    let first = rows("first-", 500, 100);
+    cluster.join(&client, &[(1, OTHER_NODES)]).await;
+    let first = make_rows("first-", 500, 100);
     put_all(&client, &first).await;
-    cluster.join(&client, &[(2, NEAR)]).await;
-    get_all(&client, &first).await;
-    let second = rows("second-", 500, 100);
+    cluster.join(&client, &[(2, CONTROLLER_NODES)]).await;
+    assert_get_all(&client, &first).await;
+    let second = make_rows("second-", 500, 100);
     put_all(&client, &second).await;
     cluster.leave(&client, &[1]).await;
     cluster.wait_torn_down(&client, 1).await;
-    cluster.stop(FAR).await;
-    get_all(&client, &first).await;
+    cluster.stop(OTHER_NODES).await;
+    assert_get_all(&client, &first).await;
     assert_scan(&client, "second-", &second).await;
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b3_snapshots_all_the_time() {
+async fn data_survives_frequent_snapshots_and_restart() {
     let _permit = limiter::acquire(Weight::Medium).await;
     let cluster = Cluster::builder().shards(SHARDS).tiny_snapshots().start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, NEAR)]).await;
-    let data = rows("row-", 600, 50);
+    cluster.join(&client, &[(1, CONTROLLER_NODES)]).await;
+    let data = make_rows("row-", 600, 50);
     for (key, value) in data.iter().take(100) {
         // One at a time: many entries, many snapshots.
         client.put(key.clone(), value.clone()).await.unwrap();
     }
     put_all(&client, &data).await;
-    cluster.join(&client, &[(2, NEAR)]).await;
+    cluster.join(&client, &[(2, CONTROLLER_NODES)]).await;
     cluster.leave(&client, &[1]).await;
-    cluster.join(&client, &[(3, NEAR)]).await;
-    get_all(&client, &data).await;
+    cluster.join(&client, &[(3, CONTROLLER_NODES)]).await;
+    assert_get_all(&client, &data).await;
     // How many entries these changes took is chance: reports and pieces may share them. These are enough for a snapshot by themselves.
-    let key = key_of(shards_of(&cluster.config(&client).await, 2)[0], SHARDS, 0);
+    let key = key_in_shard(shards_of(&cluster.config(&client).await, 2)[0], SHARDS, 0);
     for entry in 1..=TINY_SNAPSHOT_ENTRIES {
         client.admin().configure("moves-max", &entry.to_string()).await.unwrap();
         client.put(key.clone(), "an entry").await.unwrap();
@@ -88,48 +89,48 @@ async fn b3_snapshots_all_the_time() {
     cluster
         .wait_view("logs are compacted behind snapshots", |view| {
             let compacted =
-                |gid| view.replicas(gid).all(|seen| seen.replica.snapshot > 0 && seen.replica.purged > 0);
+                |gid| view.replicas(gid).all(|entry| entry.replica.snapshot > 0 && entry.replica.purged > 0);
             if compacted(2) && compacted(0) { Ok(()) } else { Err("not yet".to_owned()) }
         })
         .await;
 
-    cluster.kill9(NEAR);
-    cluster.restart(NEAR);
+    cluster.kill9(CONTROLLER_NODES);
+    cluster.restart(CONTROLLER_NODES);
     assert_scan(&client, "row-", &data).await;
     cluster.wait_settled(&client).await;
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b4_a_replica_that_missed_configurations() {
+async fn replica_catches_up_on_missed_configs() {
     let cluster = Cluster::builder().shards(SHARDS).tiny_snapshots().start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, NEAR), (2, NEAR)]).await;
-    let data = rows("row-", 300, 50);
+    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
+    let data = make_rows("row-", 300, 50);
     put_all(&client, &data).await;
 
     cluster.stop(&[3]).await;
     for shard in 0..4 {
-        cluster.move_only(&client, shard, 1).await;
-        cluster.move_only(&client, shard, 2).await;
+        cluster.move_no_wait(&client, shard, 1).await;
+        cluster.move_no_wait(&client, shard, 2).await;
     }
     // On the nodes that are awake: a group that begins while one of its nodes sleeps.
-    cluster.join(&client, &[(3, NEAR)]).await;
+    cluster.join(&client, &[(3, CONTROLLER_NODES)]).await;
     cluster.leave(&client, &[1]).await;
     let latest = cluster.config(&client).await.num;
     assert!(latest >= 6, "the sleeper misses several configurations, not {latest}");
 
     cluster.restart(&[3]);
     for gid in [2, 3] {
-        lead_from(&cluster, gid, 3).await;
+        force_leader(&cluster, gid, 3).await;
     }
-    get_all(&client, &data).await;
+    assert_get_all(&client, &data).await;
     cluster.wait_settled(&client).await;
     cluster.finish().await;
 }
 
 /// Stops whoever leads a group until `node` does.
-async fn lead_from(cluster: &Cluster, gid: u64, node: u64) {
+async fn force_leader(cluster: &Cluster, gid: u64, node: u64) {
     for _ in 0..20 {
         let leader = cluster.wait_leader(gid).await;
         if leader == node {
@@ -140,9 +141,9 @@ async fn lead_from(cluster: &Cluster, gid: u64, node: u64) {
         cluster.restart(&[leader]);
         cluster
             .wait_view("the one that was stopped has caught up", |view| {
-                let behind = |seen: &flotilla_e2e::cluster::Seen<'_>| seen.replica.applied == 0;
-                let all =
-                    view.replicas(gid).count() == NEAR.len() && !view.replicas(gid).any(|seen| behind(&seen));
+                let behind = |entry: &flotilla_e2e::cluster::NodeReplica<'_>| entry.replica.applied == 0;
+                let all = view.replicas(gid).count() == CONTROLLER_NODES.len()
+                    && !view.replicas(gid).any(|entry| behind(&entry));
                 all.then_some(()).ok_or("not all replicas are up".to_owned())
             })
             .await;
@@ -151,36 +152,36 @@ async fn lead_from(cluster: &Cluster, gid: u64, node: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b5_concurrent_appenders() {
+async fn appends_apply_once_across_reconfiguration_and_crashes() {
     let cluster = Cluster::builder().nodes(6).shards(SHARDS).tiny_snapshots().start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, NEAR)]).await;
+    cluster.join(&client, &[(1, CONTROLLER_NODES)]).await;
     let appenders = Appenders::start(&cluster, 10).await;
-    appenders.more(100).await;
-    cluster.join_only(&client, &[(2, FAR)]).await;
-    cluster.join_only(&client, &[(3, &[2, 4, 6])]).await;
-    appenders.more(100).await;
+    appenders.wait_for_acks(100).await;
+    cluster.join_no_wait(&client, &[(2, OTHER_NODES)]).await;
+    cluster.join_no_wait(&client, &[(3, &[2, 4, 6])]).await;
+    appenders.wait_for_acks(100).await;
     cluster.kill9(&[4]);
-    cluster.leave_only(&client, &[1]).await;
-    appenders.more(100).await;
+    cluster.leave_no_wait(&client, &[1]).await;
+    appenders.wait_for_acks(100).await;
     cluster.restart(&[4]);
     cluster.kill9(&[5, 6]);
     cluster.restart(&[5, 6]);
     cluster.wait_settled(&client).await;
     cluster.wait_torn_down(&client, 1).await;
-    cluster.join_only(&client, &[(1, NEAR)]).await;
-    cluster.leave_only(&client, &[2]).await;
+    cluster.join_no_wait(&client, &[(1, CONTROLLER_NODES)]).await;
+    cluster.leave_no_wait(&client, &[2]).await;
     cluster.stop(&[4]).await;
-    appenders.more(100).await;
+    appenders.wait_for_acks(100).await;
     cluster.restart(&[4]);
     cluster.wait_settled(&client).await;
-    appenders.more(100).await;
-    appenders.stop_and_judge(&client).await;
+    appenders.wait_for_acks(100).await;
+    appenders.stop_and_verify(&client).await;
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b6_unreliable_network() {
+async fn history_is_linearizable_on_unreliable_network() {
     // Each piece may hold many messages, and a cut loses all that are under way, so fewer cuts than a tenth of the
     // pieces lose more than a tenth of the messages.
     let _permit = limiter::acquire(Weight::Medium).await;
@@ -195,50 +196,54 @@ async fn b6_unreliable_network() {
         .link_faults(link_faults)
         .start()
         .await;
-    let client = cluster.client_with(Duration::from_secs(60)).await;
-    cluster.join_only(&client, &[(1, NEAR)]).await;
+    let client = cluster.client_with_timeout(Duration::from_secs(60)).await;
+    cluster.join_no_wait(&client, &[(1, CONTROLLER_NODES)]).await;
     let appenders = Appenders::start(&cluster, 10).await;
-    let shared: Vec<String> = (0..3).map(|at| format!("shared-{at}")).collect();
-    let sharers = Sharers::start(&cluster, 5, &shared, 60).await;
-    appenders.more(50).await;
-    cluster.join_only(&client, &[(2, &[2, 3, 4])]).await;
-    appenders.more(50).await;
-    cluster.join_only(&client, &[(3, &[4, 1, 2])]).await;
-    cluster.leave_only(&client, &[1]).await;
-    appenders.more(50).await;
-    let history = sharers.done().await;
+    let shared: Vec<String> = (0..3).map(|index| format!("shared-{index}")).collect();
+    let random_clients = RandomClients::start(&cluster, 5, &shared, 60).await;
+    appenders.wait_for_acks(50).await;
+    cluster.join_no_wait(&client, &[(2, &[2, 3, 4])]).await;
+    appenders.wait_for_acks(50).await;
+    cluster.join_no_wait(&client, &[(3, &[4, 1, 2])]).await;
+    cluster.leave_no_wait(&client, &[1]).await;
+    appenders.wait_for_acks(50).await;
+    let history = random_clients.join().await;
 
     let cuts: u64 = cluster.nodes().into_iter().map(|node| cluster.proxy(node).cuts()).sum();
     assert!(cuts > 50, "only {cuts} connections were cut: the network was good");
-    cluster.nodes().into_iter().for_each(|node| cluster.proxy(node).calm());
-    appenders.stop_and_judge(&client).await;
-    let counted = history.iter().filter(|op| !matches!(op.outcome, Outcome::Fail { .. })).count();
+    cluster.nodes().into_iter().for_each(|node| cluster.proxy(node).heal());
+    appenders.stop_and_verify(&client).await;
+    let counted = history.iter().filter(|op| !matches!(op.outcome, OpOutcome::Fail { .. })).count();
     println!("{counted} operations on shared keys, {cuts} connections cut");
     assert!(counted > 200, "only {counted} operations on shared keys");
-    let limits = Limits { shards: Some(SHARDS), ..Limits::default() };
-    let verdicts = judge_within(&history, &limits);
-    let wrong: Vec<_> = verdicts.violations().map(|violation| &violation.what[..]).collect();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(verdicts.each.iter().any(|verdict| verdict.by == "B" && verdict.keys > 0), "{:?}", verdicts.each);
+    let limits = CheckLimits { shards: Some(SHARDS), ..CheckLimits::default() };
+    let verdicts = check_history_with_limits(&history, &limits);
+    let violations: Vec<_> = verdicts.violations().map(|violation| &violation.message[..]).collect();
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+    assert!(
+        verdicts.per_checker.iter().any(|verdict| verdict.checker == "B" && verdict.keys > 0),
+        "{:?}",
+        verdicts.per_checker
+    );
     cluster.wait_settled(&client).await;
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b14_scale_out_and_in() {
+async fn scale_out_and_in_preserves_all_keys() {
     const KEYS: usize = 100_000;
     let _permit = limiter::acquire(Weight::Medium).await;
     let cluster = Cluster::builder().shards(16).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, NEAR)]).await;
-    let data = rows("row-", KEYS, 20);
+    cluster.join(&client, &[(1, CONTROLLER_NODES)]).await;
+    let data = make_rows("row-", KEYS, 20);
     let appenders = Appenders::start(&cluster, 4).await;
     put_all(&client, &data).await;
-    cluster.join(&client, &[(2, NEAR)]).await;
-    cluster.join(&client, &[(3, NEAR)]).await;
-    appenders.more(50).await;
+    cluster.join(&client, &[(2, CONTROLLER_NODES)]).await;
+    cluster.join(&client, &[(3, CONTROLLER_NODES)]).await;
+    appenders.wait_for_acks(50).await;
     cluster.leave(&client, &[2, 3]).await;
-    appenders.stop_and_judge(&client).await;
+    appenders.stop_and_verify(&client).await;
     assert_scan(&client, "row-", &data).await;
     let held =
         cluster.view().await.group(1).map(|group| group.shards.iter().map(|shard| shard.keys).sum::<u64>());

@@ -4,24 +4,27 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use flotilla_client::Client;
-use flotilla_e2e::cluster::{Cluster, key_of, shards_of};
-use flotilla_e2e::rows::{get_all, put_all, rows};
+use flotilla_e2e::cluster::{Cluster, key_in_shard, shards_of};
+use flotilla_e2e::rows::{assert_get_all, make_rows, put_all};
 use flotilla_proto::ctrl_v1::ShardConfig;
 
-use super::{FAR, NEAR};
+use super::{CONTROLLER_NODES, OTHER_NODES};
 
 const SHARDS: u32 = 12;
 /// How long an operation on a shard may take that has nothing to do with what is dead.
-const PROMPT: Duration = Duration::from_secs(2);
+const LATENCY_MAX: Duration = Duration::from_secs(2);
 
 /// Reads and writes a key of each of these shards, each promptly, and each answered by this group.
 async fn assert_served(client: &Client, shards: &[u32], gid: u64) {
-    let hasty = client.with_timeout(PROMPT);
+    let short_timeout_client = client.with_timeout(LATENCY_MAX);
     for shard in shards {
-        let key = key_of(*shard, SHARDS, 1);
-        let written =
-            hasty.append(key.clone(), "x").await.unwrap_or_else(|error| panic!("shard {shard}: {error}"));
-        let found = hasty.get(key).await.unwrap_or_else(|error| panic!("shard {shard}: {error}"));
+        let key = key_in_shard(*shard, SHARDS, 1);
+        let written = short_timeout_client
+            .append(key.clone(), "x")
+            .await
+            .unwrap_or_else(|error| panic!("shard {shard}: {error}"));
+        let found =
+            short_timeout_client.get(key).await.unwrap_or_else(|error| panic!("shard {shard}: {error}"));
         assert!(
             found.is_some_and(|found| found.version == written.version && found.gid == gid),
             "shard {shard}"
@@ -31,24 +34,26 @@ async fn assert_served(client: &Client, shards: &[u32], gid: u64) {
 
 /// No key of these shards can be read.
 async fn assert_unserved(client: &Client, shards: &[u32]) {
-    let hasty = client.with_timeout(Duration::from_secs(1));
-    let reads = shards.iter().map(async |shard| (shard, hasty.get(key_of(*shard, SHARDS, 1)).await));
+    let short_timeout_client = client.with_timeout(Duration::from_secs(1));
+    let reads = shards
+        .iter()
+        .map(async |shard| (shard, short_timeout_client.get(key_in_shard(*shard, SHARDS, 1)).await));
     for (shard, read) in futures::future::join_all(reads).await {
         assert!(read.is_err(), "shard {shard} of a dead group answered {read:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b7_a_dead_group_affects_its_shards_only() {
+async fn dead_group_affects_only_its_own_shards() {
     let cluster = Cluster::builder().nodes(6).shards(SHARDS).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, NEAR), (2, FAR)]).await;
-    let data = rows("row-", 200, 50);
+    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, OTHER_NODES)]).await;
+    let data = make_rows("row-", 200, 50);
     put_all(&client, &data).await;
     let before = cluster.config(&client).await;
 
-    cluster.kill9(FAR);
-    cluster.leave_only(&client, &[2]).await;
+    cluster.kill9(OTHER_NODES);
+    cluster.leave_no_wait(&client, &[2]).await;
     cluster
         .wait_view("group 1 knows that it is to have everything", |view| {
             let group = view.group(1).ok_or("no leader")?;
@@ -58,118 +63,127 @@ async fn b7_a_dead_group_affects_its_shards_only() {
     assert_served(&client, &shards_of(&before, 1), 1).await;
     assert_unserved(&client, &shards_of(&before, 2)).await;
 
-    cluster.restart(FAR);
+    cluster.restart(OTHER_NODES);
     cluster.wait_settled(&client).await;
     assert_served(&client, &shards_of(&before, 2), 1).await;
-    get_all(&client, &data).await;
+    assert_get_all(&client, &data).await;
     cluster.wait_torn_down(&client, 2).await;
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b8_what_the_living_give_is_served() {
+async fn shards_from_live_groups_are_served_while_another_source_is_dead() {
     let cluster = Cluster::builder().nodes(6).shards(SHARDS).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, NEAR), (2, FAR)]).await;
-    let data = rows("row-", 200, 50);
+    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, OTHER_NODES)]).await;
+    let data = make_rows("row-", 200, 50);
     put_all(&client, &data).await;
     let before = cluster.config(&client).await;
 
-    cluster.kill9(FAR);
-    cluster.join_only(&client, &[(3, NEAR)]).await;
+    cluster.kill9(OTHER_NODES);
+    cluster.join_no_wait(&client, &[(3, CONTROLLER_NODES)]).await;
     let after = cluster.config(&client).await;
-    let (living, dead) = (came_from(&before, &after, 1), came_from(&before, &after, 2));
-    assert!(!living.is_empty() && !dead.is_empty(), "group 3 gets shards of both: {living:?}, {dead:?}");
-    for shard in &living {
+    let (from_live_group, from_dead_group) =
+        (shards_moved_from(&before, &after, 1), shards_moved_from(&before, &after, 2));
+    assert!(
+        !from_live_group.is_empty() && !from_dead_group.is_empty(),
+        "group 3 gets shards of both: {from_live_group:?}, {from_dead_group:?}"
+    );
+    for shard in &from_live_group {
         cluster.wait_phase(3, *shard, flotilla_proto::kv_v1::ShardPhase::Serving).await;
     }
-    assert_served(&client, &living, 3).await;
+    assert_served(&client, &from_live_group, 3).await;
     assert_served(&client, &shards_of(&after, 1), 1).await;
-    assert_unserved(&client, &dead).await;
+    assert_unserved(&client, &from_dead_group).await;
 
-    cluster.restart(FAR);
+    cluster.restart(OTHER_NODES);
     cluster.wait_settled(&client).await;
-    assert_served(&client, &dead, 3).await;
-    get_all(&client, &data).await;
+    assert_served(&client, &from_dead_group, 3).await;
+    assert_get_all(&client, &data).await;
     cluster.finish().await;
 }
 
 /// The shards that go from `from` to group 3.
-fn came_from(before: &ShardConfig, after: &ShardConfig, from: u64) -> Vec<u32> {
+fn shards_moved_from(before: &ShardConfig, after: &ShardConfig, from: u64) -> Vec<u32> {
     let had: BTreeSet<u32> = shards_of(before, from).into_iter().collect();
     shards_of(after, 3).into_iter().filter(|shard| had.contains(shard)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b9_progress_with_half_of_the_groups() {
+async fn live_groups_serve_while_half_the_groups_are_dead() {
     let cluster = Cluster::builder().nodes(6).shards(SHARDS).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, NEAR), (2, NEAR), (3, FAR), (4, FAR)]).await;
+    cluster
+        .join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES), (3, OTHER_NODES), (4, OTHER_NODES)])
+        .await;
     let config = cluster.config(&client).await;
-    cluster.kill9(FAR);
+    cluster.kill9(OTHER_NODES);
     for gid in [1, 2] {
         assert_served(&client, &shards_of(&config, gid), gid).await;
     }
     // Also for somebody who comes only now, and knows nothing.
-    let late = cluster.client_with(PROMPT).await;
+    let new_client = cluster.client_with_timeout(LATENCY_MAX).await;
     for gid in [1, 2] {
-        assert_served(&late, &shards_of(&config, gid), gid).await;
+        assert_served(&new_client, &shards_of(&config, gid), gid).await;
     }
-    cluster.restart(FAR);
+    cluster.restart(OTHER_NODES);
     cluster.wait_settled(&client).await;
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b9_a_restless_group_slows_nobody() {
+async fn group_churn_does_not_slow_unmoved_shards() {
     let cluster = Cluster::builder().nodes(6).shards(SHARDS).start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, NEAR), (2, NEAR)]).await;
-    put_all(&client, &rows("row-", 300, 200)).await;
+    cluster.join(&client, &[(1, CONTROLLER_NODES), (2, CONTROLLER_NODES)]).await;
+    put_all(&client, &make_rows("row-", 300, 200)).await;
 
-    let restless = async {
+    let churn = async {
         let mut configs = vec![cluster.config(&client).await];
         for _ in 0..4 {
-            cluster.join_only(&client, &[(9, FAR)]).await;
+            cluster.join_no_wait(&client, &[(9, OTHER_NODES)]).await;
             configs.push(cluster.wait_settled(&client).await);
-            cluster.leave_only(&client, &[9]).await;
+            cluster.leave_no_wait(&client, &[9]).await;
             configs.push(cluster.wait_settled(&client).await);
             cluster.wait_torn_down(&client, 9).await;
         }
         configs
     };
     let stop = tokio_util::sync::CancellationToken::new();
-    let watching = tokio::spawn(latencies(cluster.client().await, stop.clone()));
-    let configs = restless.await;
+    let watching = tokio::spawn(max_latencies(cluster.client().await, stop.clone()));
+    let configs = churn.await;
     stop.cancel();
     let slowest = watching.await.unwrap();
-    let stays = |shard: &u32| {
+    let is_unmoved = |shard: &u32| {
         configs.iter().all(|config| config.shards[*shard as usize] == configs[0].shards[*shard as usize])
     };
-    let unmoved: Vec<u32> = (0..SHARDS).filter(stays).collect();
+    let unmoved: Vec<u32> = (0..SHARDS).filter(is_unmoved).collect();
     assert!(!unmoved.is_empty() && unmoved.len() < SHARDS as usize, "some move, some do not: {unmoved:?}");
     for shard in unmoved {
         let slowest = slowest[shard as usize];
-        assert!(slowest < PROMPT, "an operation on shard {shard}, which never moved, took {slowest:?}");
+        assert!(slowest < LATENCY_MAX, "an operation on shard {shard}, which never moved, took {slowest:?}");
         assert!(!slowest.is_zero(), "nobody asked shard {shard}");
     }
     cluster.finish().await;
 }
 
 /// The longest that an append to each shard took.
-async fn latencies(client: Client, stop: tokio_util::sync::CancellationToken) -> Vec<Duration> {
+async fn max_latencies(client: Client, stop: tokio_util::sync::CancellationToken) -> Vec<Duration> {
     let mut slowest = vec![Duration::ZERO; SHARDS as usize];
     while !stop.is_cancelled() {
-        let asked = (0..SHARDS).map(async |shard| {
-            let began = Instant::now();
+        let requests = (0..SHARDS).map(async |shard| {
+            let started = Instant::now();
             client
-                .put(key_of(shard, SHARDS, 2), "x")
+                .put(key_in_shard(shard, SHARDS, 2), "x")
                 .await
                 .unwrap_or_else(|error| panic!("shard {shard}: {error}"));
-            began.elapsed()
+            started.elapsed()
         });
-        let took = futures::future::join_all(asked).await;
-        slowest.iter_mut().zip(took).for_each(|(slowest, took)| *slowest = took.max(*slowest));
+        let round_latencies = futures::future::join_all(requests).await;
+        slowest
+            .iter_mut()
+            .zip(round_latencies)
+            .for_each(|(slowest, round_latencies)| *slowest = round_latencies.max(*slowest));
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     slowest

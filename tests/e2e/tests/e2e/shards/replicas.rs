@@ -1,34 +1,35 @@
 //! B19: groups of one and of five replicas, and a replica whose disk is lost.
 
-use flotilla_e2e::cluster::{Cluster, View, binary};
+use flotilla_e2e::cluster::{Cluster, ClusterView, binary};
 use flotilla_e2e::load::Appenders;
-use flotilla_e2e::rows::{assert_scan, get_all, put_all, rows};
+use flotilla_e2e::rows::{assert_get_all, assert_scan, make_rows, put_all};
 
-const ALL: &[u64] = &[1, 2, 3, 4, 5];
+const ALL_NODES: &[u64] = &[1, 2, 3, 4, 5];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b19_groups_of_one_and_of_five() {
+async fn groups_of_one_and_five_replicas_survive_crashes() {
     let cluster = Cluster::builder().nodes(5).shards(6).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[4])]).await;
-    let data = rows("row-", 300, 50);
+    let data = make_rows("row-", 300, 50);
     put_all(&client, &data).await;
-    cluster.join(&client, &[(5, ALL)]).await;
+    cluster.join(&client, &[(5, ALL_NODES)]).await;
     // Three of them are enough to settle.
-    let five = |view: &View| (view.replicas(5).count() == 5).then_some(()).ok_or_else(|| "fewer".to_owned());
-    cluster.wait_view("group 5 has five replicas", five).await;
-    get_all(&client, &data).await;
+    let has_five_replicas =
+        |view: &ClusterView| (view.replicas(5).count() == 5).then_some(()).ok_or_else(|| "fewer".to_owned());
+    cluster.wait_view("group 5 has five replicas", has_five_replicas).await;
+    assert_get_all(&client, &data).await;
     let appenders = Appenders::start(&cluster, 4).await;
-    appenders.more(20).await;
+    appenders.wait_for_acks(20).await;
     // The only replica of a group, and one that five can spare.
     cluster.kill9(&[4]);
     cluster.restart(&[4]);
-    appenders.more(20).await;
+    appenders.wait_for_acks(20).await;
     // Of five, two may be gone.
     cluster.kill9(&[5, 3]);
-    appenders.more(20).await;
+    appenders.wait_for_acks(20).await;
     cluster.restart(&[5, 3]);
-    appenders.stop_and_judge(&client).await;
+    appenders.stop_and_verify(&client).await;
     assert_scan(&client, "row-", &data).await;
     cluster.wait_settled(&client).await;
     cluster.finish().await;
@@ -36,7 +37,7 @@ async fn b19_groups_of_one_and_of_five() {
 
 /// The member that a group has on a node, and whether it votes, as its leader says. While a member is being replaced,
 /// there are two of them for a moment, the old one and a learner: then none.
-fn member_on(view: &View, gid: u64, node: u64) -> Option<(u64, bool)> {
+fn member_on(view: &ClusterView, gid: u64, node: u64) -> Option<(u64, bool)> {
     let leader = view.leader(gid)?;
     let mut members = leader.replica.members.iter().filter(|member| member.node == node);
     let only = members.next()?;
@@ -44,11 +45,11 @@ fn member_on(view: &View, gid: u64, node: u64) -> Option<(u64, bool)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b19_a_wiped_replica_comes_back_as_another_member() {
+async fn wiped_replica_rejoins_with_new_member_id() {
     let cluster = Cluster::builder().nodes(5).shards(2).tiny_snapshots().start().await;
     let client = cluster.client().await;
-    cluster.join(&client, &[(1, ALL)]).await;
-    let data = rows("row-", 300, 50);
+    cluster.join(&client, &[(1, ALL_NODES)]).await;
+    let data = make_rows("row-", 300, 50);
     put_all(&client, &data).await;
     for (key, value) in data.iter().take(60) {
         // One at a time: an entry each.
@@ -71,12 +72,13 @@ async fn b19_a_wiped_replica_comes_back_as_another_member() {
     let appenders = Appenders::start(&cluster, 2).await;
     cluster.kill9(&[victim]);
     cluster.node(victim).wipe();
-    appenders.more(20).await;
+    appenders.wait_for_acks(20).await;
     cluster.restart(&[victim]);
     let new = cluster
         .wait_view("the wiped replica is a voter again, under another id, and has caught up", |view| {
             let (member, voter) = member_on(view, 1, victim).ok_or("it is no member, or two")?;
-            let replica = view.replicas(1).find(|seen| seen.node == victim).ok_or("it is not there")?.replica;
+            let replica =
+                view.replicas(1).find(|entry| entry.node == victim).ok_or("it is not there")?.replica;
             let caught_up =
                 replica.snapshot > 0 && replica.applied >= before.leader(1).map_or(0, |l| l.replica.applied);
             if member != old && voter && replica.member == member && caught_up {
@@ -89,15 +91,15 @@ async fn b19_a_wiped_replica_comes_back_as_another_member() {
     assert!(new > old, "ids are never used again");
     let after = cluster.view().await;
     assert_eq!(after.leader(1).expect("a leader").replica.term, term, "the term rose");
-    appenders.more(20).await;
-    appenders.stop_and_judge(&client).await;
-    get_all(&client, &data).await;
+    appenders.wait_for_acks(20).await;
+    appenders.stop_and_verify(&client).await;
+    assert_get_all(&client, &data).await;
     cluster.wait_settled(&client).await;
     cluster.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn b19_a_wiped_controller_never_votes_as_the_old_one() {
+async fn wiped_controller_rejoins_with_new_member_id() {
     let cluster = Cluster::builder().shards(2).start().await;
     let client = cluster.client().await;
     cluster.join(&client, &[(1, &[1, 2, 3])]).await;
@@ -113,8 +115,9 @@ async fn b19_a_wiped_controller_never_votes_as_the_old_one() {
     cluster
         .wait_view("the wiped controller is a voter again, under another id", |view| {
             let (member, voter) = member_on(view, 0, victim).ok_or("it is no member, or two")?;
-            let there = view.replicas(0).any(|seen| seen.node == victim && seen.replica.member == member);
-            if member != old && voter && there {
+            let is_hosted =
+                view.replicas(0).any(|entry| entry.node == victim && entry.replica.member == member);
+            if member != old && voter && is_hosted {
                 Ok(())
             } else {
                 Err(format!("member {member}, voter: {voter}"))
@@ -124,7 +127,7 @@ async fn b19_a_wiped_controller_never_votes_as_the_old_one() {
     // It counts: with it and one other there is a majority.
     let other = cluster.nodes().into_iter().find(|node| *node != victim).expect("three nodes");
     cluster.kill9(&[other]);
-    cluster.join_only(&client, &[(2, &[1, 2, 3])]).await;
+    cluster.join_no_wait(&client, &[(2, &[1, 2, 3])]).await;
     cluster.restart(&[other]);
     cluster.wait_settled(&client).await;
     cluster.finish().await;

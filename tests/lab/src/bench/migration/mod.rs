@@ -20,18 +20,18 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
-use flotilla_bench::{Content, Filling, Machine, fill};
+use flotilla_bench::{FillSpec, HostInfo, ValueContent, fill};
 use flotilla_cli::endpoints::{self, Endpoints};
-use flotilla_cli::{Common, connect_many, exit, output};
+use flotilla_cli::{GlobalArgs, connect_many, exit, output};
 
-use super::failed;
-use report::Report;
+use super::to_exit_error;
+use report::MigrationReport;
 use testbed::Testbed;
 
 /// What keys begin with.
-const TAG: &str = "bench-migration:";
+const KEY_PREFIX: &str = "bench-migration:";
 /// So many writes of the filling at a time.
-const IN_FLIGHT: usize = 32;
+const FILL_IN_FLIGHT: usize = 32;
 
 /// What `bench migration` takes.
 #[derive(Args, Debug)]
@@ -58,7 +58,7 @@ pub struct MigrationBenchArgs {
     repeated: bool,
     /// The cluster is filled from an earlier run with the same --bytes and --value-size
     #[arg(long)]
-    filled: bool,
+    prefilled: bool,
     /// Writers in a loop for each group, while it is frozen and called off
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=1000))]
     writers: u32,
@@ -89,11 +89,11 @@ pub struct MigrationBenchArgs {
 }
 
 /// `flotilla-lab bench migration`.
-pub async fn run(common: &Common, args: MigrationBenchArgs) -> Result<()> {
+pub async fn run(common: &GlobalArgs, args: MigrationBenchArgs) -> Result<()> {
     let measuring = Box::pin(measure(common, &args));
     let report = tokio::select! {
         report = measuring => report?,
-        _ = tokio::signal::ctrl_c() => return Err(exit::no(
+        _ = tokio::signal::ctrl_c() => return Err(exit::failure(
             "stopped before the end: there is no figure; see flotilla migration status and flotilla migration cancel",
         )),
     };
@@ -102,39 +102,42 @@ pub async fn run(common: &Common, args: MigrationBenchArgs) -> Result<()> {
     } else {
         report.show()?;
     }
-    match report.complaints.first() {
+    match report.violations.first() {
         Some(first) => {
-            let count = report.complaints.len();
-            Err(exit::no(format!("{count} keys are not as acknowledged: {first}")))
+            let count = report.violations.len();
+            Err(exit::failure(format!("{count} keys are not as acknowledged: {first}")))
         }
         None => Ok(()),
     }
 }
 
-async fn measure(common: &Common, args: &MigrationBenchArgs) -> Result<Report> {
-    let machine = Machine::here();
+async fn measure(common: &GlobalArgs, args: &MigrationBenchArgs) -> Result<MigrationReport> {
+    let host = HostInfo::detect();
     let testbed = Testbed::new(common, args).await?;
-    if !args.filled {
-        let client = connect_many(common, IN_FLIGHT).await?;
-        let content = if args.repeated { Content::Repeated } else { Content::Digits };
-        let what = Filling { bytes: args.bytes, value_bytes: args.value_size as usize, content };
-        fill(&client, TAG, what, &|words| testbed.say(words)).await.map_err(failed)?;
+    if !args.prefilled {
+        let client = connect_many(common, FILL_IN_FLIGHT).await?;
+        let content = if args.repeated { ValueContent::Repeated } else { ValueContent::HexDigits };
+        let filling = FillSpec { bytes: args.bytes, value_bytes: args.value_size as usize, content };
+        fill(&client, KEY_PREFIX, filling, &|message| testbed.set_label(message))
+            .await
+            .map_err(to_exit_error)?;
     }
-    let mut report = Report { nodes: testbed.nodes.len(), machine: Some(machine), ..Report::default() };
+    let mut report =
+        MigrationReport { nodes: testbed.nodes.len(), host: Some(host), ..MigrationReport::default() };
     if args.freezes + args.cancels > 0 {
-        let gaps = testbed.writers().await?;
+        let gaps = testbed.start_writers().await?;
         for number in 1..=args.freezes {
             report.freezes.push(freeze::measure(&testbed, &gaps, number).await?);
         }
         for number in 1..=args.cancels {
             report.cancels.extend(cancel::measure(&testbed, &gaps, number).await?);
         }
-        let seen = gaps.seen();
-        (report.writes, report.refused) = (seen.writes, seen.errors);
-        report.complaints = gaps.end().await;
+        let totals = gaps.stats();
+        (report.writes, report.refused) = (totals.writes, totals.errors);
+        report.violations = gaps.finish().await;
     }
     for number in 1..=args.rounds {
-        report.carries.push(upload::measure(&testbed, number).await?);
+        report.backups.push(upload::measure(&testbed, number).await?);
     }
     if let Some(Endpoints(endpoints)) = args.restore_into.as_ref().filter(|_| args.rounds > 0) {
         report.restore = Some(restore::measure(&testbed, endpoints, args.rounds).await?);

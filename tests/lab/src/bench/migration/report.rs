@@ -1,112 +1,113 @@
 //! All figures of a run.
 
 use anyhow::Result;
-use flotilla_bench::{Machine, middle};
+use flotilla_bench::{HostInfo, median};
 use flotilla_cli::output;
 use serde::Serialize;
 
-use super::cancel::Cancelled;
-use super::freeze::Frozen;
-use super::restore::Restored;
-use super::upload::Carried;
-use crate::bench::memory;
+use super::cancel::CancelResult;
+use super::freeze::FreezeResult;
+use super::restore::RestoreResult;
+use super::upload::BackupResult;
+use crate::bench::format_memory;
 
 /// All figures of a run.
 #[derive(Clone, PartialEq, Debug, Default, Serialize)]
-pub struct Report {
+pub struct MigrationReport {
     /// How many nodes the cluster has.
     pub nodes: usize,
     /// Freezes with `freeze_until` at `pinned`.
-    pub freezes: Vec<Frozen>,
+    pub freezes: Vec<FreezeResult>,
     /// Cancellations.
-    pub cancels: Vec<Cancelled>,
+    pub cancels: Vec<CancelResult>,
     /// Whole migrations.
-    pub carries: Vec<Carried>,
+    pub backups: Vec<BackupResult>,
     /// The way back; none: it was not asked for.
-    pub restore: Option<Restored>,
+    pub restore: Option<RestoreResult>,
     /// Writes acknowledged.
     pub writes: u64,
     /// Writes refused, because of a freeze, or failed.
     pub refused: u64,
     /// Keys that were not as acknowledged.
-    pub complaints: Vec<String>,
+    pub violations: Vec<String>,
     /// What it was measured on.
-    pub machine: Option<Machine>,
+    pub host: Option<HostInfo>,
 }
 
-impl Report {
+impl MigrationReport {
     /// For people.
     pub fn show(&self) -> Result<()> {
         self.show_freezes()?;
-        for one in &self.cancels {
+        for result in &self.cancels {
             output::line(format_args!(
                 "called off in {:<8} answered after {:.0} ms, writable after {:.0} ms, tidied up after {:.0} ms",
-                one.state, one.answered_ms, one.writable_ms, one.tidied_ms
+                result.state, result.response_ms, result.writable_ms, result.cleanup_ms
             ))?;
         }
-        self.show_carries()?;
+        self.show_backups()?;
         if let Some(restored) = &self.restore {
-            let Restored { groups, served_s, replicated_s, mib_per_s, .. } = restored;
+            let RestoreResult { groups, served_s, replicated_s, mib_per_s, .. } = restored;
             output::line(format_args!(
                 "restored into {groups} groups: served after {served_s:.1} s, on every replica after {replicated_s:.1} s: {mib_per_s:.0} MiB/s{}{}",
-                cores(restored.cores),
-                memory(restored.memory_mib)
+                format_cores(restored.cores),
+                format_memory(restored.memory_mib)
             ))?;
         }
         output::line(format_args!(
             "{} writes acknowledged, {} refused or failed",
             self.writes, self.refused
         ))?;
-        match &self.machine {
-            Some(machine) => output::line(machine.words()),
+        match &self.host {
+            Some(host) => output::line(host.describe()),
             None => Ok(()),
         }
     }
 
     fn show_freezes(&self) -> Result<()> {
         let Some(first) = self.freezes.first() else { return Ok(()) };
-        let shown = |figure: fn(&Frozen) -> f64| {
-            let all: Vec<f64> = self.freezes.iter().map(figure).collect();
+        let summarize = |metric: fn(&FreezeResult) -> f64| {
+            let all: Vec<f64> = self.freezes.iter().map(metric).collect();
             let worst = all.iter().copied().fold(0.0, f64::max);
-            format!("{:.0} ms (p50), {worst:.0} ms (worst)", middle(all))
+            format!("{:.0} ms (p50), {worst:.0} ms (worst)", median(all))
         };
         let (count, groups) = (self.freezes.len(), first.groups);
         output::line(format_args!("{count} freezes of {groups} groups, until pinned"))?;
-        output::line(format_args!("  all read-only after   {}", shown(|one| one.barrier_ms)))?;
-        output::line(format_args!("  writable after        {}", shown(|one| one.read_only_ms)))?;
-        output::line(format_args!("  writers waited        {}", shown(|one| one.client_gap_ms)))?;
-        output::line(format_args!("  without a freeze      {}", shown(|one| one.peace_gap_ms)))
+        output::line(format_args!("  all read-only after   {}", summarize(|result| result.barrier_ms)))?;
+        output::line(format_args!("  writable after        {}", summarize(|result| result.read_only_ms)))?;
+        output::line(format_args!("  writers waited        {}", summarize(|result| result.client_gap_ms)))?;
+        output::line(format_args!("  without a freeze      {}", summarize(|result| result.baseline_gap_ms)))
     }
 
-    fn show_carries(&self) -> Result<()> {
-        for one in &self.carries {
-            let core =
-                one.dump_mib_per_core_s.map_or(String::new(), |figure| format!(", {figure:.0} MiB/s a core"));
+    fn show_backups(&self) -> Result<()> {
+        for result in &self.backups {
+            let core = result
+                .dump_mib_per_core_s
+                .map_or(String::new(), |metric| format!(", {metric:.0} MiB/s a core"));
             output::line(format_args!(
                 "dump    {:>6.0} MiB/s of keys and values{core}{}",
-                one.dump_mib_per_s,
-                cores(one.dump_cores)
+                result.dump_mib_per_s,
+                format_cores(result.dump_cores)
             ))?;
             output::line(format_args!(
                 "upload  {:>6.0} MiB/s of files{}; a plain client {:.0} MiB/s: ratio {:.2}",
-                one.upload_mib_per_s,
-                cores(one.upload_cores),
-                one.plain_mib_per_s,
-                one.upload_ratio
+                result.upload_mib_per_s,
+                format_cores(result.upload_cores),
+                result.baseline_mib_per_s,
+                result.upload_ratio
             ))?;
             output::line(format_args!(
                 "        {:.0} MiB of keys and values in {} files of {:.0} MiB{}",
-                one.raw_mib,
-                one.files,
-                one.files_mib,
-                memory(one.memory_mib)
+                result.raw_mib,
+                result.files,
+                result.files_mib,
+                format_memory(result.memory_mib)
             ))?;
         }
         Ok(())
     }
 }
 
-fn cores(used: Option<f64>) -> String {
+fn format_cores(used: Option<f64>) -> String {
     used.map_or(String::new(), |used| format!(", {used:.1} cores"))
 }
 
@@ -115,9 +116,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_of_nothing_says_so() {
-        let text = serde_json::to_value(Report::default()).expect("it is plain");
+    fn empty_report_serializes_and_prints() {
+        let text = serde_json::to_value(MigrationReport::default()).expect("it is plain");
         assert_eq!(text["writes"], 0);
-        Report::default().show().expect("stdout takes it");
+        MigrationReport::default().show().expect("stdout takes it");
     }
 }

@@ -4,22 +4,22 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use flotilla_bench::{Base, Sampler};
+use flotilla_bench::{ResourceSampler, UsageBaseline};
 use flotilla_cli::store_error;
-use flotilla_objstore::{Limits, PlainClient, RequestOptions, Target};
-use flotilla_proto::migration_v1::{Record, State};
+use flotilla_objstore::{BaselineClient, RequestOptions, Target, UploadLimits};
+use flotilla_proto::migration_v1::{Job, JobState};
 use serde::Serialize;
 
-use super::testbed::{Testbed, seconds};
+use super::testbed::{Testbed, seconds_between};
 
 /// How often the record is looked at: seldom enough to cost the nodes nothing, often enough to tell their stages apart.
-const LOOK_INTERVAL: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Bytes in a MiB.
 const MIB: f64 = (1 << 20) as f64;
 
 /// One migration from begin to end.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Carried {
+pub struct BackupResult {
     /// Keys and values, in MiB.
     pub raw_mib: f64,
     /// What came of it, in MiB.
@@ -37,7 +37,7 @@ pub struct Carried {
     /// How many cores all nodes used meanwhile.
     pub upload_cores: Option<f64>,
     /// MiB a second of a plain client: objects of the same lengths, as many requests at a time, parts of the same length.
-    pub plain_mib_per_s: f64,
+    pub baseline_mib_per_s: f64,
     /// The upload's speed by the plain client's.
     pub upload_ratio: f64,
     /// By how much the memory of any node grew at most, in MiB.
@@ -46,89 +46,92 @@ pub struct Carried {
 
 /// What nodes had used when a state was first seen.
 #[derive(Default)]
-struct Seen {
-    base: Option<Base>,
+struct CpuSamples {
+    base: Option<UsageBaseline>,
     dump: Option<Duration>,
     upload: Option<Duration>,
     end: Option<Duration>,
 }
 
 /// The name of a round's dump.
-pub fn name(number: u32) -> String {
+pub fn dump_name(number: u32) -> String {
     format!("carry-{number}")
 }
 
 /// Carries everything once.
-pub async fn measure(testbed: &Testbed<'_>, number: u32) -> Result<Carried> {
-    testbed.rest().await;
-    testbed.say("carrying");
-    let mut seen = Seen { base: testbed.sampler.as_ref().map(Sampler::begin), ..Seen::default() };
-    let id = testbed.start(&name(number), testbed.options()).await?;
-    let is_over = |record: &Record| record.state() >= State::Done && !record.is_owed();
-    let record = testbed.until_then(id, LOOK_INTERVAL, is_over, |record| seen.look(testbed, record)).await?;
-    let memory = testbed.sampler.as_ref().zip(seen.base.as_ref()).map(|(sampler, base)| sampler.since(base));
-    let plain = plain(testbed, &record, number).await?;
-    let mut carried = Carried::of(&record, &seen, plain);
-    carried.memory_mib = memory.map(|needed| needed.memory_mib());
-    testbed.note(format_args!("{number}: {}", carried.words()));
+pub async fn measure(testbed: &Testbed<'_>, number: u32) -> Result<BackupResult> {
+    testbed.wait_until_idle().await;
+    testbed.set_label("carrying");
+    let mut samples =
+        CpuSamples { base: testbed.sampler.as_ref().map(ResourceSampler::reset), ..CpuSamples::default() };
+    let id = testbed.start(&dump_name(number), testbed.options()).await?;
+    let is_finished = |job: &Job| job.state() >= JobState::Done && !job.has_pending_work();
+    let job = testbed.poll_until(id, POLL_INTERVAL, is_finished, |job| samples.observe(testbed, job)).await?;
+    let memory =
+        testbed.sampler.as_ref().zip(samples.base.as_ref()).map(|(sampler, base)| sampler.usage_since(base));
+    let baseline_seconds = time_baseline_upload(testbed, &job, number).await?;
+    let mut result = BackupResult::new(&job, &samples, baseline_seconds);
+    result.memory_mib = memory.map(|usage| usage.memory_mib());
+    testbed.println(format_args!("{number}: {}", result.summary()));
     if number < testbed.args.rounds {
-        testbed.remove(&name(number)).await?;
+        testbed.remove(&dump_name(number)).await?;
     }
-    Ok(carried)
+    Ok(result)
 }
 
 /// Seconds of a plain client for objects as long as the migration's.
-async fn plain(testbed: &Testbed<'_>, record: &Record, number: u32) -> Result<f64> {
-    testbed.say("sending as a plain client");
+async fn time_baseline_upload(testbed: &Testbed<'_>, job: &Job, number: u32) -> Result<f64> {
+    testbed.set_label("sending as a plain client");
     let failed = |error| store_error(&error);
-    let target = Target::open(&testbed.location(&name(number)), RequestOptions::default()).map_err(failed)?;
-    let manifest = target.manifest().await.map_err(failed)?;
+    let target =
+        Target::open(&testbed.location(&dump_name(number)), RequestOptions::default()).map_err(failed)?;
+    let manifest = target.get_manifest().await.map_err(failed)?;
     let lengths: Vec<u64> = manifest.files.iter().map(|file| file.length).collect();
-    let senders: BTreeSet<u64> = record.groups.iter().map(|group| group.node).collect();
+    let senders: BTreeSet<u64> = job.groups.iter().map(|group| group.node).collect();
     let args = testbed.args;
-    let limits = Limits {
+    let limits = UploadLimits {
         multipart_bytes: args.multipart_bytes,
         part_bytes: args.part_bytes,
         parallel_parts: senders.len().max(1) * args.parallel_parts as usize,
-        ..Limits::default()
+        ..UploadLimits::default()
     };
-    let plain = format!("plain-{number}");
-    let client = PlainClient::open(&testbed.location(&plain)).map_err(failed)?;
-    let took = client.send("objects", &lengths, &limits).await.map_err(failed)?;
-    testbed.remove(&plain).await?;
-    Ok(took.as_secs_f64())
+    let baseline_name = format!("plain-{number}");
+    let client = BaselineClient::open(&testbed.location(&baseline_name)).map_err(failed)?;
+    let elapsed = client.send("objects", &lengths, &limits).await.map_err(failed)?;
+    testbed.remove(&baseline_name).await?;
+    Ok(elapsed.as_secs_f64())
 }
 
-impl Seen {
-    fn look(&mut self, testbed: &Testbed<'_>, record: &Record) {
+impl CpuSamples {
+    fn observe(&mut self, testbed: &Testbed<'_>, job: &Job) {
         let Some((sampler, base)) = testbed.sampler.as_ref().zip(self.base.as_ref()) else { return };
-        let now = || Some(sampler.since(base).cpu);
-        let state = record.state();
-        if state >= State::Dump && self.dump.is_none() {
+        let now = || Some(sampler.usage_since(base).cpu);
+        let state = job.state();
+        if state >= JobState::Dump && self.dump.is_none() {
             self.dump = now();
         }
-        if state >= State::Upload && self.upload.is_none() {
+        if state >= JobState::Upload && self.upload.is_none() {
             self.upload = now();
         }
-        if state >= State::Done && self.end.is_none() {
+        if state >= JobState::Done && self.end.is_none() {
             self.end = now();
         }
     }
 }
 
-impl Carried {
-    fn of(record: &Record, seen: &Seen, plain_seconds: f64) -> Self {
-        let totals = record.totals();
+impl BackupResult {
+    fn new(job: &Job, samples: &CpuSamples, baseline_seconds: f64) -> Self {
+        let totals = job.totals();
         let (raw, sent) = (totals.bytes_dumped as f64 / MIB, totals.bytes_files as f64 / MIB);
         let cores = |from: Option<Duration>, to: Option<Duration>, seconds: f64| {
             Some(to?.saturating_sub(from?).as_secs_f64() / seconds)
         };
         // A testbed of less than a millisecond has no speed.
-        let dump = seconds(record, "dump", "upload").max(0.001);
-        let upload = seconds(record, "upload", "done").max(0.001);
+        let dump = seconds_between(job, "dump", "upload").max(0.001);
+        let upload = seconds_between(job, "upload", "done").max(0.001);
         let (dump_cores, upload_cores) =
-            (cores(seen.dump, seen.upload, dump), cores(seen.upload, seen.end, upload));
-        let plain_mib_per_s = sent / plain_seconds.max(0.001);
+            (cores(samples.dump, samples.upload, dump), cores(samples.upload, samples.end, upload));
+        let baseline_mib_per_s = sent / baseline_seconds.max(0.001);
         Self {
             raw_mib: raw,
             files_mib: sent,
@@ -138,24 +141,24 @@ impl Carried {
             dump_mib_per_core_s: dump_cores.map(|cores| raw / dump / cores.max(0.001)),
             upload_mib_per_s: sent / upload,
             upload_cores,
-            plain_mib_per_s,
-            upload_ratio: sent / upload / plain_mib_per_s.max(f64::MIN_POSITIVE),
+            baseline_mib_per_s,
+            upload_ratio: sent / upload / baseline_mib_per_s.max(f64::MIN_POSITIVE),
             memory_mib: None,
         }
     }
 
     /// In one line.
-    pub fn words(&self) -> String {
-        let some =
-            |figure: Option<f64>, unit: &str| figure.map_or("?".to_owned(), |f| format!("{f:.0}{unit}"));
+    pub fn summary(&self) -> String {
+        let format_optional =
+            |value: Option<f64>, unit: &str| value.map_or("?".to_owned(), |f| format!("{f:.0}{unit}"));
         format!(
             "dump {:.0} MiB/s ({} a core), upload {:.0} MiB/s, plain client {:.0} MiB/s, ratio {:.2}; {} more memory",
             self.dump_mib_per_s,
-            some(self.dump_mib_per_core_s, " MiB/s"),
+            format_optional(self.dump_mib_per_core_s, " MiB/s"),
             self.upload_mib_per_s,
-            self.plain_mib_per_s,
+            self.baseline_mib_per_s,
             self.upload_ratio,
-            some(self.memory_mib, " MiB")
+            format_optional(self.memory_mib, " MiB")
         )
     }
 }

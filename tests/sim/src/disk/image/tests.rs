@@ -7,8 +7,8 @@ fn path(text: &str) -> &Path {
 }
 
 /// An image with a synced file `/a` of "old" and unsynced writes "new" over it and "tail" behind it.
-fn image() -> (Image, Inode) {
-    let mut image = Image::default();
+fn image() -> (DiskImage, Inode) {
+    let mut image = DiskImage::default();
     let file = image.create_file(path("/a")).expect("create");
     image.write(file, 0, b"old").expect("write");
     image.sync_file(file);
@@ -19,26 +19,26 @@ fn image() -> (Image, Inode) {
 }
 
 #[test]
-fn a_power_cut_keeps_what_is_synced_and_a_prefix_of_the_rest() {
-    let mut seen = std::collections::BTreeSet::new();
+fn power_cut_keeps_synced_data_and_prefix_of_unsynced() {
+    let mut outcomes = std::collections::BTreeSet::new();
     for seed in 0..400 {
         let (mut image, file) = image();
         image.power_cut(&Rng::new(seed));
-        seen.insert(image.bytes(file).to_vec());
+        outcomes.insert(image.bytes(file).to_vec());
     }
-    for whole in [&b"old"[..], b"new", b"newtail"] {
-        assert!(seen.contains(whole), "{whole:?}");
+    for intact in [&b"old"[..], b"new", b"newtail"] {
+        assert!(outcomes.contains(intact), "{intact:?}");
     }
     let torn = |bytes: &Vec<u8>| ![&b"old"[..], b"new", b"newtail"].contains(&&bytes[..]);
-    assert!(seen.iter().any(torn), "some writes are torn");
+    assert!(outcomes.iter().any(torn), "some writes are torn");
     let reordered = |bytes: &Vec<u8>| bytes.starts_with(b"old") && bytes.len() > 3;
-    assert!(!seen.iter().any(reordered), "no write is kept whose predecessor is lost: {seen:?}");
+    assert!(!outcomes.iter().any(reordered), "no write is kept whose predecessor is lost: {outcomes:?}");
 }
 
 #[test]
-fn synced_bytes_under_an_unsynced_name_are_lost_with_it() {
+fn synced_file_can_be_lost_without_directory_sync() {
     let survivors = (0..100).filter(|seed| {
-        let mut image = Image::default();
+        let mut image = DiskImage::default();
         let file = image.create_file(path("/new")).expect("create");
         image.write(file, 0, b"bytes").expect("write");
         image.sync_file(file);
@@ -55,9 +55,9 @@ fn synced_bytes_under_an_unsynced_name_are_lost_with_it() {
 }
 
 #[test]
-fn a_failed_sync_is_never_made_good_by_a_later_one() {
+fn later_sync_does_not_recover_failed_sync() {
     let (mut image, file) = image();
-    image.forget_file(file);
+    image.drop_unsynced(file);
     image.sync_file(file);
     assert_eq!(image.bytes(file), b"newtail");
     image.power_cut(&Rng::new(1));
@@ -65,8 +65,8 @@ fn a_failed_sync_is_never_made_good_by_a_later_one() {
 }
 
 #[test]
-fn removed_directories_and_links_behave() {
-    let mut image = Image::default();
+fn hard_link_survives_directory_removal() {
+    let mut image = DiskImage::default();
     image.create_dir_all(path("/x/y")).expect("create");
     image.create_file(path("/x/y/file")).expect("create");
     image.link(path("/x/y/file"), path("/x/other")).expect("link");

@@ -1,0 +1,119 @@
+//! One node of the cluster that `up` looks after.
+
+use std::fs::{self, OpenOptions};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+
+use anyhow::{Context, Result};
+
+use crate::cluster_dir::{ClusterDir, CreationStage};
+use crate::ports::{self, Ports};
+use crate::process::{self, NodeProcess};
+
+/// A node with its process.
+#[derive(Debug)]
+pub struct LocalNode {
+    /// Its id.
+    pub node: u32,
+    /// Where it serves.
+    pub ports: Ports,
+    process: NodeProcess,
+    /// There if this call started it. Reaped when it ends.
+    child: Option<Child>,
+}
+
+impl LocalNode {
+    /// Whether this call started it.
+    pub fn is_new(&self) -> bool {
+        self.child.is_some()
+    }
+
+    /// Its process.
+    pub fn process(&self) -> (u32, NodeProcess) {
+        (self.node, self.process.clone())
+    }
+
+    /// How it ended, in words; none: it runs.
+    pub fn exit_description(&mut self) -> Option<String> {
+        match self.child.as_mut().map(Child::try_wait) {
+            Some(Ok(Some(status))) => Some(describe_exit(status)),
+            Some(Ok(None)) => None,
+            _ => (!self.process.is_alive()).then(|| "is gone".to_owned()),
+        }
+    }
+
+    /// Somebody else started the node anew.
+    pub fn adopt(&mut self, process: NodeProcess) {
+        self.process = process;
+        self.child = None;
+    }
+}
+
+fn describe_exit(status: ExitStatus) -> String {
+    match (status.signal(), status.code()) {
+        (Some(signal), _) => format!("was killed by signal {signal}"),
+        (None, Some(code)) => format!("ended with exit code {code}"),
+        (None, None) => "ended".to_owned(),
+    }
+}
+
+/// Starts every node that does not run. All ports are looked at before the first one is started.
+pub async fn start_all(dir: &ClusterDir, program: &Path) -> Result<Vec<LocalNode>> {
+    let base = dir.record.base_port;
+    let running: Vec<_> =
+        dir.nodes().map(|node| (node, process::find_running(&dir.node_dir(node)))).collect();
+    for (node, _) in running.iter().filter(|(_, process)| process.is_none()) {
+        ports::check_free(base, *node).await?;
+    }
+    let attach_or_start = |(node, process): (u32, Option<NodeProcess>)| match process {
+        Some(process) => Ok(LocalNode { node, ports: ports::for_node(base, node), process, child: None }),
+        None => start(dir, program, node),
+    };
+    running.into_iter().map(attach_or_start).collect()
+}
+
+fn start(dir: &ClusterDir, program: &Path, node: u32) -> Result<LocalNode> {
+    let node_dir = dir.node_dir(node);
+    let ports = ports::for_node(dir.record.base_port, node);
+    fs::create_dir_all(&node_dir).with_context(|| format!("cannot create {}", node_dir.display()))?;
+    let data = process::data_dir(&node_dir);
+    let child = command(dir, program, node, &ports, &data)?
+        .spawn()
+        .with_context(|| format!("cannot start node {node}"))?;
+    let process = NodeProcess::new(child.id(), data);
+    process::write_pid_file(&node_dir, child.id())?;
+    Ok(LocalNode { node, ports, process, child: Some(child) })
+}
+
+fn command(dir: &ClusterDir, program: &Path, node: u32, ports: &Ports, data: &Path) -> Result<Command> {
+    let record = &dir.record;
+    let log = log_file(&dir.node_dir(node));
+    let open = || {
+        let file = OpenOptions::new().create(true).append(true).open(&log);
+        file.with_context(|| format!("cannot open {}", log.display()))
+    };
+    let controller = |node| format!("{node}={}", ports::for_node(record.base_port, node).grpc);
+    let controllers: Vec<_> = (1..=record.controllers()).map(controller).collect();
+    let mut command = Command::new(program);
+    command.arg("node").arg("--node").arg(node.to_string());
+    command.arg("--cluster").arg(record.cluster.to_string()).arg("--dir").arg(data);
+    command.arg("--listen").arg(ports.grpc.to_string()).arg("--http").arg(ports.http.to_string());
+    command.arg("--controllers").arg(controllers.join(",")).arg("--shards").arg(record.shards.to_string());
+    if record.stage == CreationStage::New && node <= record.controllers() && is_empty(data) {
+        command.arg("--bootstrap");
+    }
+    // In a process group of its own, the node is reached neither by Ctrl-C nor by the terminal's hangup.
+    command.process_group(0);
+    command.stdin(Stdio::null()).stdout(open()?).stderr(open()?);
+    Ok(command)
+}
+
+/// Where a node logs.
+pub fn log_file(node_dir: &Path) -> PathBuf {
+    node_dir.join("log")
+}
+
+fn is_empty(data: &Path) -> bool {
+    fs::read_dir(data).map_or(true, |mut entries| entries.next().is_none())
+}

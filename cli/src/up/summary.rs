@@ -1,0 +1,94 @@
+//! What is there now, and what to try.
+
+use std::path::Path;
+
+use anyhow::Result;
+use serde_json::json;
+
+use super::node::{LocalNode, log_file};
+use crate::GlobalArgs;
+use crate::cluster_dir::ClusterDir;
+use crate::endpoints::{self, DEFAULT_ENDPOINTS};
+use crate::output;
+use crate::table::{self, table};
+
+/// Prints it.
+pub fn print(common: &GlobalArgs, dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> Result<()> {
+    if common.json {
+        return print_json(dir, nodes);
+    }
+    let record = &dir.record;
+    let mut rows = table([">node", "gRPC", "HTTP", ">pid", "log"]);
+    for local in nodes {
+        rows.add_row([
+            local.node.to_string(),
+            local.ports.grpc.to_string(),
+            local.ports.http.to_string(),
+            local.process().1.pid().to_string(),
+            relative_path(&log_file(&dir.node_dir(local.node))),
+        ]);
+    }
+    output::line(format_args!(
+        "cluster {} is up: {} nodes, {} shards, in {}\n\n{}\ntry:\n{}",
+        record.cluster,
+        record.nodes,
+        record.shards,
+        relative_path(dir.path()),
+        table::render(&rows),
+        suggested_commands(dir, nodes, detached)
+    ))
+}
+
+fn suggested_commands(dir: &ClusterDir, nodes: &[LocalNode], detached: bool) -> String {
+    let program = std::env::args().next().unwrap_or_else(|| "flotilla".to_owned());
+    let mut text = String::new();
+    let default = endpoints::parse(DEFAULT_ENDPOINTS).map(|endpoints| endpoints.0).unwrap_or_default();
+    if !nodes.iter().any(|local| default.contains(&local.ports.grpc.to_string())) {
+        let all: Vec<_> = nodes.iter().map(|local| local.ports.grpc.to_string()).collect();
+        text += &format!("  export FLOTILLA_ENDPOINTS={}\n", all.join(","));
+    }
+    for command in ["put greeting hello", "get greeting", "status", "ctl query"] {
+        text += &format!("  {program} {command}\n");
+    }
+    let dir_flag = if is_default_dir(dir.path()) {
+        String::new()
+    } else {
+        format!(" --dir {}", relative_path(dir.path()))
+    };
+    match detached {
+        true => text + &format!("  {program} down{dir_flag}"),
+        false => text + "\nCtrl-C stops the cluster; its data stays.",
+    }
+}
+
+fn is_default_dir(path: &Path) -> bool {
+    relative_path(path) == ".flotilla"
+}
+
+/// A path as seen from here, if it is below.
+fn relative_path(path: &Path) -> String {
+    let cwd = std::env::current_dir().ok().and_then(|cwd| cwd.canonicalize().ok());
+    let relative = cwd.and_then(|cwd| path.strip_prefix(cwd).ok());
+    relative.unwrap_or(path).display().to_string()
+}
+
+fn print_json(dir: &ClusterDir, nodes: &[LocalNode]) -> Result<()> {
+    let node_json = |node_json: &LocalNode| {
+        json!({
+            "node": node_json.node,
+            "pid": node_json.process().1.pid(),
+            "grpc": node_json.ports.grpc.to_string(),
+            "http": node_json.ports.http.to_string(),
+            "dir": dir.node_dir(node_json.node),
+            "started": node_json.is_new(),
+        })
+    };
+    let endpoints: Vec<_> = nodes.iter().map(|local| local.ports.grpc.to_string()).collect();
+    output::json(&json!({
+        "cluster": dir.record.cluster.to_string(),
+        "dir": dir.path(),
+        "shards": dir.record.shards,
+        "endpoints": endpoints,
+        "nodes": nodes.iter().map(node_json).collect::<Vec<_>>(),
+    }))
+}

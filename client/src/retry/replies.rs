@@ -1,0 +1,95 @@
+//! Taking in answers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_proto::kv_v1::Hint;
+
+use super::{Attempt, RetryState, Route, Target};
+use crate::endpoint_error::{EndpointError, EndpointErrorKind};
+use crate::error::ClientError;
+
+impl RetryState<'_> {
+    pub(super) fn on_success(&self, target: &Target) {
+        let topology = &self.context.topology;
+        if !self.options.any_replica {
+            topology.set_leader(target.gid, &target.address);
+        }
+        if let Route::Shard(shard) = self.options.route {
+            topology.set_serving_group(shard, target.gid);
+        }
+    }
+
+    /// A refusal is definite only if no earlier attempt was lost: that one may still be carried out.
+    pub(super) fn refusal_error(&self, refused: ClientError, operation: String) -> ClientError {
+        if !self.outcome_unknown {
+            return refused;
+        }
+        ClientError::Unknown { operation, after: self.started.elapsed(), last_error: refused.to_string() }
+    }
+
+    pub(super) fn on_response(&mut self, target: &Target, reason: String, knows_shard: bool) {
+        self.got_response = true;
+        self.endpoint_errors.remove(&target.address);
+        self.last_error = format!("{}: {reason}", target.address);
+        self.record_attempt(target, knows_shard, None);
+    }
+
+    pub(super) fn on_wrong_leader(&mut self, target: &Target, hint: &Hint, reason: String) {
+        self.on_response(target, reason, false);
+        let topology = &self.context.topology;
+        match self.hint_address(hint) {
+            Some(leader) if leader != target.address => {
+                topology.set_leader(target.gid, &leader);
+                self.preferred = Some(leader);
+            }
+            _ => topology.clear_leader(target.gid, &target.address),
+        }
+    }
+
+    pub(super) fn on_wrong_group(&mut self, target: &Target, hint: &Hint, config: u64, reason: String) {
+        self.on_response(target, reason, true);
+        let Route::Shard(shard) = self.options.route else { return };
+        let topology = &self.context.topology;
+        topology.clear_serving_group(shard, target.gid);
+        if hint.gid == 0 || config > topology.view().config.num {
+            topology.refresh_needed.notify_one();
+        }
+        self.denied_gids.push(target.gid);
+        let next = if hint.gid != 0 { Some(hint.gid) } else { topology.owner(shard) };
+        match next.filter(|gid| !self.denied_gids.contains(gid)) {
+            Some(gid) => {
+                topology.set_serving_group(shard, gid);
+                self.preferred = self.hint_address(hint);
+                self.gid = Some(gid);
+            }
+            // They name each other, or nobody: something is on its way.
+            None => {
+                self.end_round(Duration::ZERO);
+                self.wake_on_topology_change = hint.gid == 0;
+            }
+        }
+    }
+
+    pub(super) fn on_endpoint_error(&mut self, target: &Target, failure: EndpointError) {
+        self.outcome_unknown |= failure.sent && self.options.is_write;
+        self.last_error = failure.to_string();
+        self.record_attempt(target, false, Some(failure.kind));
+        self.endpoint_errors.insert(target.address.clone(), failure);
+        let topology = &self.context.topology;
+        topology.clear_leader(target.gid, &target.address);
+        // It may live elsewhere by now.
+        topology.refresh_needed.notify_one();
+    }
+
+    fn record_attempt(&mut self, target: &Target, knows_shard: bool, error: Option<EndpointErrorKind>) {
+        self.attempts.push(Attempt { gid: target.gid, address: target.address.clone(), knows_shard, error });
+    }
+
+    fn hint_address(&self, hint: &Hint) -> Option<Arc<str>> {
+        if hint.address.is_empty() {
+            return self.context.topology.view().address(hint.node);
+        }
+        Some(hint.address.as_str().into())
+    }
+}

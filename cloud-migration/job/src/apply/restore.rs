@@ -1,0 +1,151 @@
+//! Restores: opened, and then published or abandoned, each by one command.
+
+use crate::apply::{ApplyResult, truncate_utf8};
+use crate::command::{RestoreAction, RestoreStep};
+use crate::limits;
+use crate::refusal::{CommandError, Refusal, RefusalKind, ensure};
+use crate::restore::{RestoreOutcome, RestoreRecord};
+use crate::store::JobStore;
+
+/// One step of a restore. Answers the configuration it is at, and as count whether it is published. Repeats are
+/// answered again.
+pub(super) fn apply_step(
+    store: &mut impl JobStore,
+    request: &RestoreAction,
+    now_ms: u64,
+) -> Result<ApplyResult, CommandError> {
+    let latest = store.latest_restore().cloned();
+    let updated = match RestoreStep::try_from(request.step) {
+        Ok(RestoreStep::Open) => open(store, request, latest.as_ref(), now_ms)?,
+        Ok(RestoreStep::Publish) => publish(request, latest, now_ms)?,
+        Ok(RestoreStep::Abandon) => abandon(store, request, latest, now_ms)?,
+        Err(_) => return Err(Refusal::invalid(format!("step: {} is unknown", request.step)).into()),
+    };
+    let (token, count) = (updated.config, u64::from(updated.outcome() == RestoreOutcome::Published));
+    if store.latest_restore() != Some(&updated) {
+        store.put_restore_job(updated);
+    }
+    Ok(ApplyResult { token, count, ..ApplyResult::default() })
+}
+
+fn open(
+    store: &impl JobStore,
+    request: &RestoreAction,
+    latest: Option<&RestoreRecord>,
+    now_ms: u64,
+) -> Result<RestoreRecord, Refusal> {
+    ensure(request.restore != 0, || "restore: needs an id above 0".to_owned())?;
+    let (url, max) = (&request.url, limits::URL_BYTES_MAX);
+    ensure(url.len() <= max, || format!("url: {} bytes, the limit is {max}", url.len()))?;
+    match latest {
+        Some(latest) if latest.outcome() == RestoreOutcome::Abandoned => {}
+        Some(latest) if latest.id == request.restore => return Ok(latest.clone()),
+        Some(latest) => {
+            let message = match latest.is_open() {
+                true => format!(
+                    "another restore is open, from {}; finish it, or give it up with --abandon",
+                    latest.url
+                ),
+                false => {
+                    format!("this cluster was restored from {}: restore into an empty cluster", latest.url)
+                }
+            };
+            return Err(Refusal::new(RefusalKind::Conflict(0), message));
+        }
+        None => {}
+    }
+    if let Some(active) = store.jobs().values().find(|job| !job.state().is_terminal()) {
+        let message = format!("migration {} is not over ({}); cancel it first", active.id, active.state());
+        return Err(Refusal::new(RefusalKind::Conflict(active.id), message));
+    }
+    let cluster = store.cluster();
+    if cluster.groups.is_empty() {
+        return Err(Refusal::invalid("no group has joined: there is nowhere to restore to; join some first"));
+    }
+    if cluster.settled < cluster.config {
+        let (config, settled) = (cluster.config, cluster.settled);
+        let message =
+            format!("configuration {config} is not settled by all yet, only {settled}; retry shortly");
+        return Err(Refusal::refused(message));
+    }
+    Ok(RestoreRecord {
+        id: request.restore,
+        outcome: RestoreOutcome::Open.into(),
+        config: cluster.config,
+        fresh_config: 0,
+        url: url.clone(),
+        source: truncate_utf8(&request.source, limits::IDENTIFIER_BYTES_MAX),
+        reason: String::new(),
+        opened_ms: now_ms,
+        ended_ms: 0,
+    })
+}
+
+/// The restore that a step is about. An id of 0 means whichever is open. Whoever speaks of an earlier try of the same dump has not heard that
+/// it was given up, and knows nothing of what is there now.
+fn matching_restore(
+    request: &RestoreAction,
+    latest: Option<RestoreRecord>,
+) -> Result<RestoreRecord, Refusal> {
+    let matches_any = request.restore == 0;
+    let found = latest.filter(|latest| latest.id == request.restore || (matches_any && latest.is_open()));
+    let found = found
+        .ok_or_else(|| Refusal::new(RefusalKind::NotFound, "this restore is not open; start it again"))?;
+    if matches_any || request.config == found.config {
+        return Ok(found);
+    }
+    let message = "config: this restore was given up and begun anew; start it again to go on with that";
+    Err(Refusal::new(RefusalKind::Fenced, message))
+}
+
+fn publish(
+    request: &RestoreAction,
+    latest: Option<RestoreRecord>,
+    now_ms: u64,
+) -> Result<RestoreRecord, Refusal> {
+    let restore = matching_restore(request, latest)?;
+    match restore.outcome() {
+        RestoreOutcome::Open => {
+            Ok(RestoreRecord { outcome: RestoreOutcome::Published.into(), ended_ms: now_ms, ..restore })
+        }
+        RestoreOutcome::Published => Ok(restore),
+        RestoreOutcome::Abandoned => Err(Refusal::new(
+            RefusalKind::Fenced,
+            format!("this restore was given up ({}); start it again", restore.reason),
+        )),
+    }
+}
+
+fn abandon(
+    store: &mut impl JobStore,
+    request: &RestoreAction,
+    latest: Option<RestoreRecord>,
+    now_ms: u64,
+) -> Result<RestoreRecord, Refusal> {
+    let restore = matching_restore(request, latest)?;
+    match restore.outcome() {
+        RestoreOutcome::Open => Ok(RestoreRecord {
+            outcome: RestoreOutcome::Abandoned.into(),
+            // Rows that came in are under the old number; under a new one there are none.
+            fresh_config: store.new_config(),
+            reason: truncate_utf8(&request.reason, limits::DETAIL_BYTES_MAX),
+            ended_ms: now_ms,
+            ..restore
+        }),
+        RestoreOutcome::Abandoned => Ok(restore),
+        RestoreOutcome::Published => {
+            Err(Refusal::new(RefusalKind::Fenced, "this restore is published: it cannot be given up"))
+        }
+    }
+}
+
+/// Refuses what cannot be while a restore is open.
+pub(super) fn check_no_open_restore(store: &impl JobStore) -> Result<(), Refusal> {
+    match store.latest_restore().filter(|restore| restore.is_open()) {
+        None => Ok(()),
+        Some(open) => {
+            let message = format!("a restore is open, from {}: retry when it is over", open.url);
+            Err(Refusal::refused(message))
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! From state to state, and progress within one.
+
+use crate::apply::{check_owner, log_event, truncate_utf8};
+use crate::command::SetProgress;
+use crate::job::Job;
+use crate::limits;
+use crate::options::FreezeUntil;
+use crate::progress;
+use crate::refusal::{Refusal, ensure};
+use crate::state::{JobState, Transition};
+
+use flotilla_types::mutants::{self, Mutant};
+
+/// On to this state or progress. States go forward one at a time and only when complete; progress never falls.
+pub(super) fn set_progress(
+    job: &mut Job,
+    epoch: u64,
+    request: &SetProgress,
+    now_ms: u64,
+) -> Result<u64, Refusal> {
+    check_owner(job, epoch)?;
+    let (from, next) = (job.state(), request.state());
+    ensure(JobState::try_from(request.state).is_ok(), || format!("state: {} is unknown", request.state))?;
+    ensure(!matches!(next, JobState::Error | JobState::Cancelled), || {
+        format!("state: {next} is not set but reached by failing or cancelling")
+    })?;
+    match from.transition_to(next) {
+        Transition::Repeat => {}
+        Transition::Terminal if mutants::is_injected(Mutant::TerminalOverwritten) => {
+            enter_state(job, next, now_ms)
+        }
+        Transition::Forward => {
+            check_prerequisites(job, next)?;
+            enter_state(job, next, now_ms);
+        }
+        Transition::Backward | Transition::Terminal => {
+            return Err(Refusal::refused(format!("state: {from} is not followed by {next}")));
+        }
+    }
+    let (min, max) = progress::range(next);
+    ensure(request.progress == 0 || (min..=max).contains(&request.progress), || {
+        format!("progress: {} is not in {min} to {max}, the range of {next}", request.progress)
+    })?;
+    job.progress = job.progress.max(request.progress);
+    if !request.detail.is_empty() {
+        job.detail = truncate_utf8(&request.detail, limits::DETAIL_BYTES_MAX);
+    }
+    Ok(epoch)
+}
+
+/// The migration store gave it a name. Another one later would leave orphans there.
+pub(super) fn set_external_id(job: &mut Job, epoch: u64, name: &str) -> Result<u64, Refusal> {
+    check_owner(job, epoch)?;
+    ensure((1..=limits::IDENTIFIER_BYTES_MAX).contains(&name.len()), || {
+        format!("external_id: {} bytes, not 1 to {}", name.len(), limits::IDENTIFIER_BYTES_MAX)
+    })?;
+    if !job.external_id.is_empty() && job.external_id != name {
+        return Err(Refusal::refused(format!("external_id: it is {:?} already", job.external_id)));
+    }
+    name.clone_into(&mut job.external_id);
+    Ok(epoch)
+}
+
+/// A line for the timeline.
+pub(super) fn add_event(job: &mut Job, epoch: u64, description: &str, now_ms: u64) -> Result<u64, Refusal> {
+    check_owner(job, epoch)?;
+    log_event(job, now_ms, description);
+    Ok(epoch)
+}
+
+/// What entering a state means.
+pub(super) fn enter_state(job: &mut Job, next: JobState, now_ms: u64) {
+    job.set_state(next);
+    job.detail.clear();
+    match next {
+        JobState::Setup => job.pauses_moves = true,
+        JobState::Done => super::termination::queue_local_cleanup(job),
+        _ => {}
+    }
+    log_event(job, now_ms, next.name());
+}
+
+/// Refuses while something that `next` builds on is missing.
+fn check_prerequisites(job: &Job, next: JobState) -> Result<(), Refusal> {
+    let totals = job.totals();
+    let freeze_until = job.options.as_ref().map_or(FreezeUntil::Dumped, |options| options.freeze_until());
+    let frozen = job.freeze.is_some() && job.groups.iter().all(|group| group.is_frozen());
+    let proven = job.groups.iter().all(|group| group.freeze_verified);
+    let planned = job.groups.iter().all(|group| group.plan_complete);
+    let thaws_early = matches!(freeze_until, FreezeUntil::Pinned | FreezeUntil::Dumped);
+    let missing = match next {
+        JobState::Dump if !frozen => "a group has not acknowledged the freeze",
+        JobState::Upload if !planned => "a group has not planned its files",
+        JobState::Upload if totals.files_dumped < totals.files => "a file is not dumped",
+        JobState::Upload if thaws_early && !proven => "a group has not proven its freeze",
+        JobState::Done if totals.files_done < totals.files => "a file is not in the store",
+        JobState::Done if !proven => "a group has not proven its freeze",
+        _ => return Ok(()),
+    };
+    Err(Refusal::refused(format!("state: {next} must wait: {missing}")))
+}

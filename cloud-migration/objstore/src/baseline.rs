@@ -1,0 +1,128 @@
+//! What a plain client of several streams does: the library's own uploads, nothing checked, nothing recorded, no disk. For
+//! measurements only, beside what the uploader does with as many bytes.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use object_store::aws::AmazonS3;
+use object_store::path::Path;
+use object_store::{ObjectStoreExt, PutPayload};
+use rand::RngCore;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use crate::address::TargetAddress;
+use crate::credentials::Credentials;
+use crate::error::ObjstoreError;
+use crate::target::Location;
+use crate::upload::UploadLimits;
+
+/// What is sent: so many random bytes, again and again.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// A plain client of one bucket.
+#[derive(Clone, Debug)]
+pub struct BaselineClient {
+    store: Arc<AmazonS3>,
+    prefix: String,
+}
+
+impl BaselineClient {
+    /// A client of the location's bucket. Bodies are not signed: that only costs time.
+    pub fn open(location: &Location) -> Result<Self, ObjstoreError> {
+        let TargetAddress::S3 { bucket, prefix } = location.url.parse()? else {
+            let detail = "a plain client sends to a bucket: name s3://bucket/prefix".to_owned();
+            return Err(ObjstoreError::Invalid(detail));
+        };
+        let credentials = Credentials::load(location.credentials_file.as_deref())?;
+        let store = credentials.with("AWS_UNSIGNED_PAYLOAD", "true").signer(&bucket)?;
+        Ok(Self { store: Arc::new(store), prefix })
+    }
+
+    /// Sends an object of each of these lengths, in parts and as many requests at a time as the limits say. Answers how long
+    /// that took. The objects stay; their keys are the folder's name and a number.
+    pub async fn send(
+        &self,
+        name: &str,
+        lengths: &[u64],
+        limits: &UploadLimits,
+    ) -> Result<Duration, ObjstoreError> {
+        let permits = Arc::new(Semaphore::new(limits.parallel_parts.max(1)));
+        let mut chunk = vec![0; CHUNK_BYTES];
+        rand::rng().fill_bytes(&mut chunk);
+        let chunk = Bytes::from(chunk);
+        let started = Instant::now();
+        let mut sends = JoinSet::new();
+        for (number, length) in lengths.iter().enumerate() {
+            let upload = ObjectUpload {
+                store: self.store.clone(),
+                path: Path::from(format!("{}/{name}/{number}", self.prefix)),
+                permits: permits.clone(),
+                chunk: chunk.clone(),
+            };
+            let (length, limits) = (*length, limits.clone());
+            sends.spawn(async move {
+                if length > limits.multipart_bytes {
+                    upload.put_multipart(length, limits.part_bytes.max(1)).await
+                } else {
+                    upload.put_single(length).await
+                }
+            });
+        }
+        while let Some(sent) = sends.join_next().await {
+            // The library's words may hold a signed URL or a setting.
+            let failed = || ObjstoreError::Busy {
+                operation: "sending as a plain client".to_owned(),
+                message: "the store did not take it".to_owned(),
+            };
+            sent.map_err(|_| ObjstoreError::Cancelled)?.map_err(|_| failed())?;
+        }
+        Ok(started.elapsed())
+    }
+}
+
+/// One object on its way.
+struct ObjectUpload {
+    store: Arc<AmazonS3>,
+    path: Path,
+    permits: Arc<Semaphore>,
+    chunk: Bytes,
+}
+
+impl ObjectUpload {
+    /// So many bytes, without so much memory.
+    fn payload(&self, length: u64) -> PutPayload {
+        let chunk_bytes = self.chunk.len() as u64;
+        let full_chunks = (0..length / chunk_bytes).map(|_| self.chunk.clone());
+        let remainder = usize::try_from(length % chunk_bytes).unwrap_or_default();
+        full_chunks.chain([self.chunk.slice(..remainder)]).collect()
+    }
+
+    async fn put_single(&self, length: u64) -> object_store::Result<()> {
+        let _permit = self.permits.acquire().await;
+        self.store.put(&self.path, self.payload(length)).await.map(drop)
+    }
+
+    async fn put_multipart(&self, length: u64, part_bytes: u64) -> object_store::Result<()> {
+        let mut upload = self.store.put_multipart(&self.path).await?;
+        let mut parts = JoinSet::new();
+        let mut remaining = length;
+        while remaining > 0 {
+            let permit = self.permits.clone().acquire_owned().await;
+            let bytes = remaining.min(part_bytes);
+            let part = upload.put_part(self.payload(bytes));
+            parts.spawn(async move {
+                let sent = part.await;
+                drop(permit);
+                sent
+            });
+            remaining -= bytes;
+        }
+        while let Some(sent) = parts.join_next().await {
+            // A task of ours is never stopped before its set is dropped.
+            sent.unwrap_or(Ok(()))?;
+        }
+        upload.complete().await.map(drop)
+    }
+}

@@ -1,0 +1,134 @@
+//! A migration store among strangers.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::support::proxy::Fault;
+use crate::support::seaweed::Seaweed;
+use crate::support::{BUCKET, credentials, fast_retries};
+use flotilla_objstore::{Credentials, Location, MigrationStore, ServerOptions, Target};
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+/// Less than a connection may be silent while there is room.
+const PROMPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[tokio::test]
+async fn idle_connections_do_not_block_clients() {
+    let fake = crate::support::fake_s3::start().await;
+    let options = ServerOptions::new(format!("s3://{BUCKET}/store"));
+    let store = MigrationStore::new(&options, &credentials(&fake.endpoint)).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
+    let serving = tokio::spawn(store.serve(listener, stop.clone()));
+    let location = Location { url: format!("http://{address}"), ..Location::default() };
+    let client = Target::with_credentials(&location, &Credentials::default(), fast_retries()).unwrap();
+
+    let request = "POST /api/v2/migration HTTP/1.1\r\ncontent-length: 2\r\n\r\n{";
+    let mut idle_connections = Vec::new();
+    for sent in ["", &request[..40], request] {
+        idle_connections.clear();
+        // More than there is room for.
+        for _ in 0..260 {
+            let mut connection = TcpStream::connect(address).await.unwrap();
+            connection.write_all(sent.as_bytes()).await.unwrap();
+            idle_connections.push(connection);
+        }
+        client.check_writable().await.unwrap();
+        let read =
+            timeout(PROMPT_TIMEOUT, idle_connections[0].read_u8()).await.expect("the first ones made room");
+        assert!(read.is_err(), "there is no answer to {sent:?}");
+    }
+    stop.cancel();
+    timeout(PROMPT_TIMEOUT, serving).await.expect("nobody holds up the end").unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn read_only_store_credentials_fail_preflight() {
+    let fake = crate::support::fake_s3::start().await;
+    let read_only = |request: &crate::support::proxy::RequestInfo| match &request.method[..] {
+        "PUT" => Fault::Status(403, "AccessDenied"),
+        _ => Fault::Pass,
+    };
+    let proxy = crate::support::proxy::start(&fake.endpoint, read_only).await;
+    let url = crate::support::start_migration_store(&proxy.endpoint, Duration::from_secs(60), None).await;
+    let location = Location { url, ..Location::default() };
+    let target = Target::with_credentials(&location, &Credentials::default(), fast_retries()).unwrap();
+    let error = target.check_writable().await.unwrap_err();
+    assert_eq!((error.code(), error.is_retryable()), ("target_denied", false), "{error}");
+}
+
+/// A request that must succeed; gives the ETag and the JSON of its answer, as far as it has them.
+async fn http_request(method: Method, url: &str, body: Vec<u8>) -> (String, Value) {
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let request = client.request(method, url).header("content-type", "application/json").body(body);
+    let response = request.send().await.unwrap().error_for_status().unwrap();
+    let etag = response.headers().get("etag").map_or("", |etag| etag.to_str().unwrap()).to_owned();
+    (etag, serde_json::from_slice(&response.bytes().await.unwrap()).unwrap_or_default())
+}
+
+/// Somebody who knows nothing of files sends a dump as one object: whole, or in parts. Each call meets a store that has just started.
+#[tokio::test(flavor = "multi_thread")]
+async fn single_file_protocol_works_across_store_restarts() {
+    let Some(server) = Seaweed::start(BUCKET) else { return };
+    let call = async |method, path: &str, body: Value| {
+        let store =
+            crate::support::start_migration_store(&server.endpoint(), Duration::from_secs(60), None).await;
+        http_request(method, &format!("{store}/api/v2/migration{path}"), body.to_string().into()).await.1
+    };
+    let send = async |url: &Value, bytes: &[u8]| {
+        http_request(Method::PUT, url.as_str().unwrap(), bytes.into()).await.0
+    };
+    let dump = crate::support::random_bytes(6 * crate::support::MIB);
+    for multipart in [false, true] {
+        let created = call(Method::POST, "", json!({})).await;
+        let id = created["id"].as_str().unwrap();
+        if multipart {
+            let initiated = call(Method::PUT, &format!("/{id}/multipart"), json!({ "part_count": 2 })).await;
+            let (urls, (first, second)) =
+                (&initiated["multipart_urls"], dump.split_at(5 * crate::support::MIB));
+            let etags = json!({ "2": send(&urls["2"], second).await, "1": send(&urls["1"], first).await });
+            let all =
+                json!({ "multipart_upload_id": initiated["multipart_upload_id"], "multipart_etags": etags });
+            call(Method::PUT, &format!("/{id}/multipart/complete"), all).await;
+        } else {
+            send(&created["upload_url"], &dump).await;
+        }
+        call(Method::PUT, &format!("/{id}/uploaded"), json!({})).await;
+        assert!(server.read_object(BUCKET, &format!("store/{id}/dump.kvd")).unwrap() == dump);
+    }
+}
+
+#[tokio::test]
+async fn registration_survives_lost_response() {
+    let fake = crate::support::fake_s3::start().await;
+    let lost = Arc::new(AtomicBool::new(false));
+    let once = lost.clone();
+    let lose_first_response = move |request: &crate::support::proxy::RequestInfo| {
+        let is_marker_put = request.method == "PUT" && request.path.ends_with("MIGRATION.json");
+        if is_marker_put && !once.swap(true, Ordering::Relaxed) { Fault::LoseReply } else { Fault::Pass }
+    };
+    let proxy = crate::support::proxy::start(&fake.endpoint, lose_first_response).await;
+    crate::support::open(crate::support::Mode::Store, &proxy.endpoint).await;
+    assert!(lost.load(Ordering::Relaxed));
+}
+
+/// Each of up to ten thousand URLs would repeat it.
+#[tokio::test]
+async fn oversized_upload_id_is_rejected() {
+    let fake = crate::support::fake_s3::start().await;
+    let store = crate::support::start_migration_store(&fake.endpoint, Duration::from_secs(60), None).await;
+    let created = http_request(Method::POST, &format!("{store}/api/v2/migration"), Vec::new()).await.1;
+    let url = format!("{store}/api/v2/migration/{}/multipart", created["id"].as_str().unwrap());
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    for (bytes, status) in [(1024, 200), (1025, 400), (0, 400)] {
+        let body = json!({ "part_count": 2, "multipart_upload_id": "a".repeat(bytes) }).to_string();
+        let request = client.put(&url).header("content-type", "application/json").body(body);
+        assert_eq!(request.send().await.unwrap().status().as_u16(), status, "{bytes} bytes");
+    }
+}

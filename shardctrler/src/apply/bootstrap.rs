@@ -1,0 +1,83 @@
+//! Bootstrap: the cluster's name, its number of shards and its controller, fixed for ever.
+
+use std::collections::BTreeSet;
+
+use flotilla_types::limits::{REPLICAS_MAX, SHARDS_MAX};
+use flotilla_types::{ClusterId, ShardConfig};
+
+use crate::api::command::Bootstrap;
+use crate::api::{Code, GroupRecord, GroupState};
+use crate::refusal::{CommandOutput, CommandResult, Refusal, ensure};
+use crate::txn::CtrlerTxn;
+
+/// The first member id that the controller issues. Below it are its own first members, who choose theirs.
+pub(crate) const FIRST_ISSUED_MEMBER_ID: u64 = 1000;
+
+/// Bears the cluster; the same again is done already.
+pub(crate) fn bootstrap(txn: &mut CtrlerTxn<'_, '_, '_>, request: &Bootstrap) -> CommandResult {
+    check(request)?;
+    // Hexadecimal digits have two cases; from here on there is one.
+    let request = &Bootstrap { cluster: parse_cluster_id(&request.cluster)?.to_string(), ..request.clone() };
+    if let Some(existing) = &txn.bootstrap {
+        check_same_bootstrap(existing, request)?;
+        return Ok(CommandOutput::default());
+    }
+    txn.put_bootstrap(request);
+    txn.counters_mut().next_member = FIRST_ISSUED_MEMBER_ID;
+    txn.put_config(ShardConfig { num: 0, shards: vec![0; request.shards as usize] });
+    // This command is in the log of the controller's group: so that group is initialised.
+    txn.put_group(GroupRecord {
+        gid: 0,
+        replicas: request.controllers.clone(),
+        state: GroupState::Live.into(),
+        initialised: true,
+        ..GroupRecord::default()
+    });
+    Ok(CommandOutput::default())
+}
+
+/// The cluster id in `text`.
+pub(crate) fn parse_cluster_id(text: &str) -> Result<ClusterId, Refusal> {
+    text.parse().map_err(|error| Refusal::invalid(format!("cluster: {error}")))
+}
+
+fn check(request: &Bootstrap) -> Result<(), Refusal> {
+    parse_cluster_id(&request.cluster)?;
+    ensure((1..=SHARDS_MAX).contains(&request.shards), || {
+        format!("shards: {} is not in 1..={SHARDS_MAX}; choose a number in that range", request.shards)
+    })?;
+    let replicas = &request.controllers;
+    ensure((1..=REPLICAS_MAX).contains(&replicas.len()), || {
+        format!("controllers: {} replicas, not 1 to {REPLICAS_MAX}; name that many nodes", replicas.len())
+    })?;
+    let (mut nodes, mut members) = (BTreeSet::new(), BTreeSet::new());
+    for replica in replicas {
+        ensure(replica.node >= 1 && nodes.insert(replica.node), || {
+            format!("controllers: node {} is 0 or named twice; name each node once, from 1", replica.node)
+        })?;
+        ensure(
+            (1..FIRST_ISSUED_MEMBER_ID).contains(&replica.member) && members.insert(replica.member),
+            || {
+                format!(
+                    "controllers: member id {} is named twice or not in 1..{FIRST_ISSUED_MEMBER_ID}",
+                    replica.member
+                )
+            },
+        )?;
+    }
+    Ok(())
+}
+
+fn check_same_bootstrap(existing: &Bootstrap, request: &Bootstrap) -> Result<(), Refusal> {
+    if existing.cluster != request.cluster {
+        let message = format!("cluster: this is {}, not {}", existing.cluster, request.cluster);
+        return Err(Refusal::new(Code::WrongCluster, message));
+    }
+    if existing.shards != request.shards || existing.controllers != request.controllers {
+        return Err(Refusal::refused(format!(
+            "cluster {} is born already, with {} shards and other settings than these; they stay",
+            existing.cluster, existing.shards
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,172 @@
+//! Who should lead: leaders spread evenly over the nodes, by count first, then by load.
+//!
+//! Each transfer lowers, strictly, first the sum of the squares of the nodes' counts and then, at equal counts, the greater load of its
+//! two nodes by a good part; where no single one does, two leaders may do so by changing places. So for counts and loads that stand still it ends, and none is taken back.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::api::{GroupRecord, GroupState, Registry};
+
+/// Who leads a group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct GroupLeader {
+    /// The node.
+    pub node: u64,
+    /// What leading it costs, in any unit; none: not known yet. Its node is then not compared with others by load.
+    pub load: Option<u64>,
+}
+
+/// One group's leader goes elsewhere.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LeaderTransfer {
+    /// The group.
+    pub gid: u64,
+    /// The node that leads.
+    pub from: u64,
+    /// The node that is to lead.
+    pub to: u64,
+}
+
+/// What part of a node's load a transfer must gain to be worth it: one in so many.
+const GAIN_DIVISOR: u64 = 8;
+
+/// At most `transfers_max` transfers that make leaders more even, the best first, each of another group: they may be made at once.
+/// `fit` says whether a node could lead a group now: it is alive and its replica has caught up. `pinned` groups stay where they are, unless
+/// their node is drained.
+pub fn plan_transfers(
+    registry: &Registry,
+    leaders: &BTreeMap<u64, GroupLeader>,
+    pinned: &BTreeSet<u64>,
+    can_lead: impl Fn(&GroupRecord, u64) -> bool,
+    transfers_max: usize,
+) -> Vec<LeaderTransfer> {
+    let mut balancer = LeaderBalancer { registry, leaders: leaders.clone(), pinned, can_lead };
+    let mut transfers: Vec<LeaderTransfer> = Vec::new();
+    while transfers.len() < transfers_max
+        && let Some(next) =
+            balancer.next_transfers().filter(|next| transfers.len() + next.len() <= transfers_max)
+        && next.iter().all(|transfer| transfers.iter().all(|earlier| earlier.gid != transfer.gid))
+    {
+        for transfer in next {
+            balancer.leaders.entry(transfer.gid).and_modify(|leader| leader.node = transfer.to);
+            transfers.push(transfer);
+        }
+    }
+    transfers
+}
+
+struct LeaderBalancer<'a, F> {
+    registry: &'a Registry,
+    leaders: BTreeMap<u64, GroupLeader>,
+    pinned: &'a BTreeSet<u64>,
+    can_lead: F,
+}
+
+impl<F: Fn(&GroupRecord, u64) -> bool> LeaderBalancer<'_, F> {
+    /// One transfer, or two that are an exchange.
+    fn next_transfers(&self) -> Option<Vec<LeaderTransfer>> {
+        let loads = self.node_loads();
+        let candidates: Vec<_> = self.candidates().collect();
+        let off_drained = candidates.iter().filter(|(transfer, _)| self.is_drained(transfer.from));
+        let off_drained =
+            off_drained.min_by_key(|(transfer, _)| (loads.get(transfer.to), transfer.gid, transfer.to));
+        let movable = || candidates.iter().filter(|(transfer, _)| !self.pinned.contains(&transfer.gid));
+        let by_count = || {
+            let gain = |transfer: &LeaderTransfer| {
+                loads.get(transfer.from).0.saturating_sub(loads.get(transfer.to).0)
+            };
+            let worthwhile = movable().filter(|(transfer, _)| gain(transfer) >= 2);
+            worthwhile.max_by_key(|(transfer, load)| {
+                let after = loads.get(transfer.to).1.saturating_add(load.saturating_mul(2));
+                let after = loads.get(transfer.from).1.abs_diff(after);
+                (gain(transfer), std::cmp::Reverse((after, transfer.gid, transfer.to)))
+            })
+        };
+        let unmeasured: BTreeSet<u64> =
+            self.leaders.values().filter(|leader| leader.load.is_none()).map(|leader| leader.node).collect();
+        let measured = || {
+            movable().filter(|(transfer, _)| {
+                !unmeasured.contains(&transfer.from) && !unmeasured.contains(&transfer.to)
+            })
+        };
+        let by_load = || {
+            let keeps_counts_even =
+                |transfer: &LeaderTransfer| loads.get(transfer.from).0 == loads.get(transfer.to).0 + 1;
+            let worthwhile = measured().filter(|(transfer, load)| {
+                keeps_counts_even(transfer) && loads.is_improvement(transfer, *load)
+            });
+            worthwhile
+                .min_by_key(|(transfer, load)| (loads.peak_after(transfer, *load), transfer.gid, transfer.to))
+        };
+        let single = off_drained.or_else(by_count).or_else(by_load).map(|(transfer, _)| vec![*transfer]);
+        single.or_else(|| loads.best_swap(measured()).map(Vec::from))
+    }
+
+    /// Every transfer there could be, with the group's load.
+    fn candidates(&self) -> impl Iterator<Item = (LeaderTransfer, u64)> {
+        let groups = self.registry.groups.iter().filter(|group| group.state() != GroupState::TornDown);
+        groups.filter_map(|group| Some((group, *self.leaders.get(&group.gid)?))).flat_map(
+            move |(group, leader)| {
+                let nodes = group.replicas.iter().map(|replica| replica.node);
+                let eligible = nodes.filter(move |node| {
+                    *node != leader.node && !self.is_drained(*node) && (self.can_lead)(group, *node)
+                });
+                let load = leader.load.unwrap_or_default();
+                eligible.map(move |to| (LeaderTransfer { gid: group.gid, from: leader.node, to }, load))
+            },
+        )
+    }
+
+    fn is_drained(&self, node: u64) -> bool {
+        self.registry.node(node).is_some_and(|record| record.drained)
+    }
+
+    fn node_loads(&self) -> NodeLoads {
+        let mut loads = BTreeMap::new();
+        for leader in self.leaders.values() {
+            let sum: &mut (u64, u64) = loads.entry(leader.node).or_default();
+            *sum = (sum.0 + 1, sum.1.saturating_add(leader.load.unwrap_or_default()));
+        }
+        NodeLoads(loads)
+    }
+}
+
+/// How many groups each node leads, and what that costs it.
+struct NodeLoads(BTreeMap<u64, (u64, u64)>);
+
+impl NodeLoads {
+    fn get(&self, node: u64) -> (u64, u64) {
+        self.0.get(&node).copied().unwrap_or_default()
+    }
+
+    /// The load of the heavier one of the two nodes after a transfer.
+    fn peak_after(&self, transfer: &LeaderTransfer, load: u64) -> u64 {
+        let (from, to) = (self.get(transfer.from).1, self.get(transfer.to).1);
+        from.saturating_sub(load).max(to.saturating_add(load))
+    }
+
+    /// Whether so much load on a transfer's way takes a good part off the heavier node.
+    fn is_improvement(&self, transfer: &LeaderTransfer, load: u64) -> bool {
+        let from = self.get(transfer.from).1;
+        self.peak_after(transfer, load).saturating_add(from / GAIN_DIVISOR) < from
+    }
+
+    /// The best two of these transfers, with their loads, that go opposite ways and are worth it together.
+    fn best_swap<'o>(
+        &self,
+        candidates: impl Iterator<Item = &'o (LeaderTransfer, u64)>,
+    ) -> Option<[LeaderTransfer; 2]> {
+        let mut by_direction: BTreeMap<(u64, u64), Vec<(LeaderTransfer, u64)>> = BTreeMap::new();
+        candidates.for_each(|candidate| {
+            by_direction.entry((candidate.0.from, candidate.0.to)).or_default().push(*candidate)
+        });
+        let pairs = by_direction.values().flatten().flat_map(|(forward, heavy)| {
+            let back = by_direction.get(&(forward.to, forward.from)).into_iter().flatten();
+            back.map(|(back, light)| ([*forward, *back], heavy.saturating_sub(*light)))
+        });
+        let worthwhile = pairs.filter(|([forward, _], load)| self.is_improvement(forward, *load));
+        let best = worthwhile
+            .min_by_key(|([forward, back], load)| (self.peak_after(forward, *load), forward.gid, back.gid));
+        best.map(|(pair, _)| pair)
+    }
+}

@@ -1,0 +1,211 @@
+//! One command's changes: each goes to the mirror and to the rows together, so that they cannot disagree.
+
+use std::sync::Arc;
+
+use flotilla_cloud_migration::{Job, RestoreRecord};
+use flotilla_types::engine::prefix_end;
+use flotilla_types::{EngineError, Reader, ShardConfig, Txn, Wire};
+
+use crate::api::command::Bootstrap;
+use crate::api::{ClusterSettings, GroupRecord, NodeRecord, Registry, Replica, Response};
+use crate::rows::{CachedResponse, Counters, LockRecord, RowKey, tag};
+use crate::state_machine::{ShardCtrler, read};
+
+/// The state as the command found it and is changing it.
+pub(crate) struct CtrlerTxn<'s, 'r, 'v> {
+    state: &'s mut ShardCtrler,
+    rows: &'r mut Txn<'v>,
+    initial_counters: Counters,
+    registry_changed: bool,
+}
+
+impl std::ops::Deref for CtrlerTxn<'_, '_, '_> {
+    type Target = ShardCtrler;
+
+    fn deref(&self) -> &ShardCtrler {
+        self.state
+    }
+}
+
+impl<'s, 'r, 'v> CtrlerTxn<'s, 'r, 'v> {
+    pub(crate) fn new(state: &'s mut ShardCtrler, rows: &'r mut Txn<'v>) -> Self {
+        let initial_counters = state.counters;
+        Self { state, rows, initial_counters, registry_changed: false }
+    }
+
+    /// The counters; written with the rest if they changed.
+    pub(crate) fn counters_mut(&mut self) -> &mut Counters {
+        &mut self.state.counters
+    }
+
+    /// The cluster is born.
+    pub(crate) fn put_bootstrap(&mut self, bootstrap: &Bootstrap) {
+        self.put(&RowKey::Bootstrap, bootstrap);
+        self.state.bootstrap = Some(Arc::new(bootstrap.clone()));
+        let registry = self.registry_mut();
+        registry.cluster.clone_from(&bootstrap.cluster);
+        registry.shards = bootstrap.shards;
+    }
+
+    /// A new configuration, the latest from now on.
+    pub(crate) fn put_config(&mut self, config: ShardConfig) {
+        self.put(&RowKey::Config(config.num), &config);
+        self.state.counters.config = config.num;
+        self.state.latest_config = Arc::new(config);
+    }
+
+    /// Forgets the configurations below `oldest`.
+    pub(crate) fn compact_configs(&mut self, oldest: u64) {
+        for num in self.counters.oldest_config..oldest {
+            self.rows.delete(RowKey::Config(num).encode());
+        }
+        self.state.counters.oldest_config = oldest;
+    }
+
+    /// A new life of a group, or what became of one.
+    pub(crate) fn put_group(&mut self, record: GroupRecord) {
+        self.put(&RowKey::Group(record.gid, record.incarnation), &record);
+        let groups = &mut self.registry_mut().groups;
+        match groups.binary_search_by_key(&group_key(&record), group_key) {
+            Ok(index) => groups[index] = record,
+            Err(index) => groups.insert(index, record),
+        }
+    }
+
+    /// Forgets one life of a group.
+    pub(crate) fn remove_group(&mut self, gid: u64, incarnation: u64) {
+        self.rows.delete(RowKey::Group(gid, incarnation).encode());
+        self.registry_mut().groups.retain(|group| group_key(group) != (gid, incarnation));
+    }
+
+    /// A node, new or changed.
+    pub(crate) fn put_node(&mut self, record: NodeRecord) {
+        self.put(&RowKey::Node(record.node), &record);
+        let nodes = &mut self.registry_mut().nodes;
+        match nodes.binary_search_by_key(&record.node, |node| node.node) {
+            Ok(index) => nodes[index] = record,
+            Err(index) => nodes.insert(index, record),
+        }
+    }
+
+    /// The cluster's settings, changed.
+    pub(crate) fn put_settings(&mut self, settings: ClusterSettings) {
+        self.put(&RowKey::Settings, &settings);
+        self.registry_mut().settings = Some(settings);
+    }
+
+    /// A replica on a node's disk, under a member id that was never issued before.
+    pub(crate) fn allocate_member(&mut self, node: u64, disk: u64) -> Replica {
+        let member = self.counters.next_member;
+        self.state.counters.next_member += 1;
+        Replica { node, member, disk }
+    }
+
+    /// A lock taken or renewed.
+    pub(crate) fn put_lock(&mut self, name: &str, lock: LockRecord) {
+        self.put(&RowKey::Lock(name.to_owned()), &lock);
+        Arc::make_mut(&mut self.state.locks).insert(name.to_owned(), lock);
+    }
+
+    /// A lock given back or run out.
+    pub(crate) fn remove_lock(&mut self, name: &str) {
+        self.rows.delete(RowKey::Lock(name.to_owned()).encode());
+        Arc::make_mut(&mut self.state.locks).remove(name);
+    }
+
+    /// Ends the command's changes of the directory: one revision, however many there were.
+    pub(crate) fn bump_registry_revision(&mut self) {
+        if self.registry_changed {
+            self.state.counters.revision += 1;
+            let counters = self.state.counters;
+            let registry = Arc::make_mut(&mut self.state.registry);
+            (registry.revision, registry.next_member) = (counters.revision, counters.next_member);
+        }
+    }
+
+    /// Remembers the answer to a request, and forgets the oldest ones beyond the bound.
+    pub(crate) fn cache_response(&mut self, request_id: u64, response: &Response) -> Result<(), EngineError> {
+        let serial = self.counters.next_request_serial;
+        self.state.counters.next_request_serial += 1;
+        let cached = CachedResponse { request_id, response: Some(response.clone()) };
+        self.put(&RowKey::Request(serial), &cached);
+        Arc::make_mut(&mut self.state.requests).insert(request_id, serial);
+        while self.requests.len() as u64 > self.options.cached_responses_max.max(1) {
+            self.evict_oldest_response()?;
+        }
+        Ok(())
+    }
+
+    fn evict_oldest_response(&mut self) -> Result<(), EngineError> {
+        // Serial numbers are dense: they are given out and forgotten one by one.
+        let key = RowKey::Request(self.counters.next_request_serial - self.requests.len() as u64);
+        let oldest: CachedResponse = read(self.rows, &key)?.ok_or_else(|| {
+            EngineError::corrupt(format!("the row {key:?} of a remembered request is missing"))
+        })?;
+        self.rows.delete(key.encode());
+        Arc::make_mut(&mut self.state.requests).remove(&oldest.request_id);
+        Ok(())
+    }
+
+    /// Writes what is left to write.
+    pub(crate) fn finish(mut self) {
+        if self.state.counters != self.initial_counters {
+            let counters = self.state.counters;
+            self.put(&RowKey::Counters, &counters);
+        }
+    }
+
+    /// A cloud migration, new or changed.
+    pub(crate) fn put_migration(&mut self, job: Job) {
+        self.state.counters.migrations_revision += 1;
+        self.put(&RowKey::Migration(job.id), &job);
+        Arc::make_mut(&mut self.state.migrations).insert(job.id, job);
+    }
+
+    /// A restore, new or changed.
+    pub(crate) fn put_restore(&mut self, restore: RestoreRecord) {
+        self.state.counters.migrations_revision += 1;
+        self.put(&RowKey::Restore, &restore);
+        self.state.latest_restore = Some(Arc::new(restore));
+    }
+
+    /// Forgets a cloud migration with its files and parts.
+    pub(crate) fn remove_migration(&mut self, id: u64) {
+        self.state.counters.migrations_revision += 1;
+        self.rows.delete(RowKey::Migration(id).encode());
+        for tag in [tag::MIGRATION_FILE, tag::MIGRATION_PART] {
+            let prefix = [&[tag][..], &id.to_be_bytes()].concat();
+            let end = prefix_end(&prefix);
+            self.rows.discard_and_delete_range(prefix, end);
+        }
+        Arc::make_mut(&mut self.state.migrations).remove(&id);
+    }
+
+    /// Forgets the parts of one file. One by one: there may be new ones in the same round.
+    pub(crate) fn remove_migration_parts(&mut self, id: u64, file: u32) -> Result<(), EngineError> {
+        let prefix = [&[tag::MIGRATION_PART][..], &id.to_be_bytes(), &file.to_be_bytes()].concat();
+        let found: Result<Vec<_>, _> = self.rows.scan(&prefix, &prefix_end(&prefix)).collect();
+        for (key, _) in found? {
+            self.rows.delete(key);
+        }
+        Ok(())
+    }
+
+    /// The rows, as the commands before and this one have left them.
+    pub(crate) fn rows(&self) -> &Txn<'v> {
+        self.rows
+    }
+
+    pub(crate) fn put(&mut self, key: &RowKey, value: &impl Wire) {
+        self.rows.put(key.encode(), value.to_bytes());
+    }
+
+    fn registry_mut(&mut self) -> &mut Registry {
+        self.registry_changed = true;
+        Arc::make_mut(&mut self.state.registry)
+    }
+}
+
+fn group_key(group: &GroupRecord) -> (u64, u64) {
+    (group.gid, group.incarnation)
+}

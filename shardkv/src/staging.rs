@@ -1,0 +1,216 @@
+//! One write's operations, staged: each sees what the ones before it did, and either all of it reaches the rows or
+//! none.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use flotilla_types::EngineError;
+use flotilla_types::limits::VALUE_BYTES_MAX;
+
+use crate::api::op::{Append, CompareAndSet, Expected, Kind, Put};
+use crate::api::{Code, Reply, RowKind};
+use crate::shard_txn::{RowLocation, ShardTxn};
+use crate::validate::too_large;
+use crate::values::DataRow;
+
+/// The keys a write has touched so far, and the write counter after it.
+pub(crate) struct WriteStager<'s, 'w, 't> {
+    txn: &'s ShardTxn<'w, 't>,
+    keys: StagedKeys,
+    counter: u64,
+}
+
+/// Most writes touch one key, which needs no tree.
+#[derive(Default)]
+struct StagedKeys {
+    single: Option<(Bytes, StagedKey)>,
+    /// All of them, once there are two. In boxes: a tree has room for eleven from the beginning.
+    multiple: BTreeMap<Bytes, Box<StagedKey>>,
+}
+
+struct StagedKey {
+    location: RowLocation,
+    row: Option<DataRow>,
+    changed: bool,
+}
+
+/// What a stage leaves behind: the changed keys, and the counter.
+pub(crate) struct StagedWrite {
+    keys: StagedKeys,
+    counter: u64,
+}
+
+impl StagedKeys {
+    fn get(&self, key: &Bytes) -> Option<&StagedKey> {
+        match &self.single {
+            Some((single, staged)) => (single == key).then_some(staged),
+            None => self.multiple.get(key).map(AsRef::as_ref),
+        }
+    }
+
+    fn get_mut(&mut self, key: &Bytes) -> Option<&mut StagedKey> {
+        match &mut self.single {
+            Some((single, staged)) => (*single == *key).then_some(staged),
+            None => self.multiple.get_mut(key).map(AsMut::as_mut),
+        }
+    }
+
+    /// Only a key that is not there.
+    fn insert(&mut self, key: Bytes, staged: StagedKey) {
+        if self.single.is_none() && self.multiple.is_empty() {
+            self.single = Some((key, staged));
+            return;
+        }
+        let all = self.single.take().into_iter().chain([(key, staged)]);
+        self.multiple.extend(all.map(|(key, staged)| (key, Box::new(staged))));
+    }
+
+    fn into_sorted(self) -> impl Iterator<Item = (Bytes, StagedKey)> {
+        self.single.into_iter().chain(self.multiple.into_iter().map(|(key, staged)| (key, *staged)))
+    }
+}
+
+impl<'s, 'w, 't> WriteStager<'s, 'w, 't> {
+    pub(crate) fn new(txn: &'s ShardTxn<'w, 't>) -> Self {
+        Self { txn, keys: StagedKeys::default(), counter: txn.state.counter }
+    }
+
+    /// The write counter after what was staged.
+    pub(crate) fn counter(&self) -> u64 {
+        self.counter
+    }
+
+    pub(crate) fn finish(self) -> StagedWrite {
+        StagedWrite { keys: self.keys, counter: self.counter }
+    }
+
+    /// Runs one operation that is no batch. A refusal or a failed compare means: drop the whole stage.
+    pub(crate) fn run(&mut self, op: &Kind) -> Result<Reply, EngineError> {
+        match op {
+            Kind::Get(get) => Ok(self.get(&get.key)?),
+            Kind::Put(put) => self.put(put),
+            Kind::Append(append) => self.append(append),
+            Kind::Delete(delete) => Ok(match self.live_row(&delete.key)? {
+                None => self.no_key(),
+                Some(_) => self.set(&delete.key, None),
+            }),
+            Kind::CompareAndSet(cas) => self.compare_and_set(cas),
+            Kind::Batch(_) => Ok(Reply::refused(Code::Invalid, "a batch inside a batch")),
+        }
+    }
+
+    fn get(&mut self, key: &Bytes) -> Result<Reply, EngineError> {
+        Ok(match self.live_row(key)? {
+            None => self.no_key(),
+            Some(row) => Reply { value: Some(row.value.clone()), version: row.version, ..Reply::ok() },
+        })
+    }
+
+    fn put(&mut self, put: &Put) -> Result<Reply, EngineError> {
+        let expires_at_ms = match self.expiry(put.ttl_ms) {
+            Ok(at) => at,
+            Err(refusal) => return Ok(refusal),
+        };
+        // Of the row that is there nobody needs more than its length and expiry.
+        if self.keys.get(&put.key).is_none() {
+            let location = self.txn.locate(&put.key)?;
+            self.keys.insert(put.key.clone(), StagedKey { location, row: None, changed: false });
+        }
+        Ok(self.set(&put.key, Some((put.value.clone(), expires_at_ms))))
+    }
+
+    fn append(&mut self, append: &Append) -> Result<Reply, EngineError> {
+        let (old, expires_at_ms) = match self.live_row(&append.key)? {
+            None => (Bytes::new(), 0),
+            Some(row) => (row.value.clone(), row.expires_at_ms),
+        };
+        let len = old.len() + append.suffix.len();
+        if len > VALUE_BYTES_MAX {
+            return Ok(
+                too_large::<()>("value after the append", len, VALUE_BYTES_MAX).expect_err("always refuses")
+            );
+        }
+        let value = Bytes::from([&old[..], &append.suffix[..]].concat());
+        Ok(self.set(&append.key, Some((value, expires_at_ms))))
+    }
+
+    fn compare_and_set(&mut self, cas: &CompareAndSet) -> Result<Reply, EngineError> {
+        let row = self.live_row(&cas.key)?;
+        let version = row.map(|row| row.version);
+        let is_match = match (&cas.expected, row) {
+            (None, row) => row.is_none(),
+            (Some(Expected::Value(value)), Some(row)) => row.value == *value,
+            (Some(Expected::Version(version)), Some(row)) => row.version == *version,
+            (Some(_), None) => false,
+        };
+        if !is_match {
+            let version = version.unwrap_or(self.counter);
+            return Ok(Reply { code: Code::CompareFailed.into(), version, ..Reply::default() });
+        }
+        match (&cas.new, version) {
+            (Some(new), _) => match self.expiry(cas.ttl_ms) {
+                Ok(expires_at_ms) => Ok(self.set(&cas.key, Some((new.clone(), expires_at_ms)))),
+                Err(refusal) => Ok(refusal),
+            },
+            (None, Some(_)) => Ok(self.set(&cas.key, None)),
+            // Absent as expected, and stays so: nothing changes, so the counter stands still.
+            (None, None) => Ok(Reply { version: self.counter, ..Reply::ok() }),
+        }
+    }
+
+    // When something written now with this time to live expires. The shard's time may have stood still for hours: counted
+    // from there, it would be over as soon as time goes on.
+    fn expiry(&self, ttl_ms: u64) -> Result<u64, Reply> {
+        match ttl_ms {
+            0 => Ok(0),
+            ttl if self.txn.has_timestamp => Ok(self.txn.state.time_ms.saturating_add(ttl)),
+            _ => Err(Reply::refused(
+                Code::NotReady,
+                "no trusted time now, so a time to live means nothing: try again",
+            )),
+        }
+    }
+
+    fn no_key(&self) -> Reply {
+        Reply { code: Code::NoKey.into(), version: self.counter, ..Reply::default() }
+    }
+
+    fn load(&mut self, key: &Bytes) -> Result<(), EngineError> {
+        if self.keys.get(key).is_none() {
+            let (location, row) = self.txn.read_for_update(key)?;
+            self.keys.insert(key.clone(), StagedKey { location, row, changed: false });
+        }
+        Ok(())
+    }
+
+    // The key as the next operation sees it: an expired row is no row.
+    fn live_row(&mut self, key: &Bytes) -> Result<Option<&DataRow>, EngineError> {
+        self.load(key)?;
+        let time_ms = self.txn.state.time_ms;
+        let row = self.keys.get(key).and_then(|staged| staged.row.as_ref());
+        Ok(row.filter(|row| !row.is_expired(time_ms)))
+    }
+
+    // Only of a key that is staged.
+    fn set(&mut self, key: &Bytes, to: Option<(Bytes, u64)>) -> Reply {
+        self.counter = self.counter.saturating_add(1);
+        let version = self.counter;
+        let staged = self.keys.get_mut(key).expect("touched before");
+        staged.row = to.map(|(value, expires_at_ms)| DataRow { version, expires_at_ms, value });
+        staged.changed = true;
+        Reply { version, ..Reply::ok() }
+    }
+}
+
+impl StagedWrite {
+    /// Writes what was staged, each key once.
+    pub(crate) fn commit(self, txn: &mut ShardTxn<'_, '_>) -> Result<(), EngineError> {
+        txn.state.counter = self.counter;
+        for (key, staged) in self.keys.into_sorted().filter(|(_, staged)| staged.changed) {
+            txn.set_data(&key, staged.location, staged.row.as_ref());
+            let value = staged.row.map_or(0, |row| DataRow::HEADER_BYTES + row.value.len());
+            txn.log_change(RowKind::Data, &key, key.len() + value)?;
+        }
+        Ok(())
+    }
+}

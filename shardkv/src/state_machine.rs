@@ -1,0 +1,356 @@
+//! The machine: what it holds in memory, and the doors through which everything passes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_types::engine::prefix_end;
+use flotilla_types::state_machine::Sideloaded;
+use flotilla_types::{
+    ConfigNum, EngineError, GroupId, Hints, Reader, ShardConfig, ShardId, StateMachine, Txn, Wire,
+};
+
+use crate::actions::{Action, Outcome};
+use crate::api::command::Kind;
+use crate::api::op::{Kind as OpKind, Op};
+use crate::api::{Code, Command, Query, QueryResult, Reply, Response, ShardPhase};
+use crate::invariants::{group_violation, shard_violation};
+use crate::options::Options;
+use crate::rows::RowKey;
+use crate::shard_table::ShardTable;
+use crate::shard_txn::ShardTxn;
+use crate::state::{FreezeRow, GroupRow, ShardState};
+use crate::values::{decode_u64, or_corrupt};
+
+/// A shard group's replicated state: a mirror in memory of all rows but the clients'.
+#[derive(Clone, PartialEq, Debug)]
+pub struct ShardKv {
+    pub(crate) options: Options,
+    pub(crate) group: GroupRow,
+    /// Every adopted configuration that some shard still has to compare with its successor, and the newest.
+    /// Empty only before a new group has seen its base, the configuration before its Join.
+    pub(crate) configs: Arc<BTreeMap<ConfigNum, Arc<ShardConfig>>>,
+    pub(crate) shards: ShardTable,
+    /// Shards in Pulling or BePulling.
+    pub(crate) moving: Arc<BTreeSet<ShardId>>,
+    /// Shards with keys that expire.
+    pub(crate) expiring: Arc<BTreeSet<ShardId>>,
+    /// The source groups that have yet to delete a shard that moved here, by configuration and shard.
+    pub(crate) pending_source_gcs: Arc<BTreeMap<(ConfigNum, ShardId), GroupId>>,
+    /// The freezes in force, by id.
+    pub(crate) freezes: Arc<BTreeMap<u64, FreezeRow>>,
+    /// Shards that clients have written to in this round: their states' rows follow at its end.
+    dirty_shards: BTreeSet<ShardId>,
+}
+
+impl ShardKv {
+    /// This group.
+    pub fn gid(&self) -> GroupId {
+        self.options.gid
+    }
+
+    /// The newest configuration adopted.
+    pub fn config(&self) -> ConfigNum {
+        ConfigNum(self.group.config)
+    }
+
+    /// The newest configuration adopted, in full; none before a new group has adopted any.
+    pub fn latest_config(&self) -> Option<&ShardConfig> {
+        self.configs.get(&self.config()).map(AsRef::as_ref)
+    }
+
+    /// Where a shard stands here; `Absent` if there is no such shard.
+    pub fn phase(&self, shard: ShardId) -> ShardPhase {
+        self.shards.get(shard).map_or(ShardPhase::Absent, |state| {
+            let acquired_config = ConfigNum(state.acquired_config);
+            state.shard_phase(self.pending_source_gcs.contains_key(&(acquired_config, shard)))
+        })
+    }
+
+    /// The state of a shard that is known to exist.
+    pub(crate) fn state(&self, shard: ShardId) -> &ShardState {
+        self.shards.get(shard).expect("callers check that the shard exists")
+    }
+
+    /// The configuration a shard has processed.
+    pub(crate) fn processed_config(&self, shard: ShardId) -> ConfigNum {
+        self.state(shard).move_config().unwrap_or(self.config())
+    }
+
+    /// Opens a working copy of one shard's state, to be given back to [`ShardKv::store_shard`].
+    pub(crate) fn begin_txn<'w, 't>(&self, rows: &'w mut Txn<'t>, shard: ShardId) -> ShardTxn<'w, 't> {
+        let (state, limits) = (self.state(shard).clone(), self.options.limits);
+        ShardTxn { rows, shard, state, has_timestamp: false, limits }
+    }
+
+    /// Replaces a shard's state, in memory and in its row.
+    pub(crate) fn store_shard(&mut self, rows: &mut Txn<'_>, shard: ShardId, state: ShardState) {
+        self.assert_legal_change(shard, &state);
+        write_state(rows, shard, &state);
+        self.cache_state(shard, state);
+    }
+
+    /// The same after a client's write, of which a round has many: the row is written once, at its end.
+    pub(crate) fn store_shard_deferred(&mut self, shard: ShardId, state: ShardState) {
+        debug_assert!(
+            self.state(shard).is_serving(),
+            "a write was applied to shard {shard}, which does not serve"
+        );
+        self.assert_legal_change(shard, &state);
+        self.dirty_shards.insert(shard);
+        self.cache_state(shard, state);
+    }
+
+    fn assert_legal_change(&self, shard: ShardId, new: &ShardState) {
+        let old = self.state(shard);
+        debug_assert_eq!(
+            shard_violation(old, new, self.is_restoring()),
+            None,
+            "shard {shard}: {old:?} -> {new:?}"
+        );
+    }
+
+    fn cache_state(&mut self, shard: ShardId, state: ShardState) {
+        set_membership(&mut self.moving, shard, state.move_config().is_some());
+        set_membership(&mut self.expiring, shard, state.next_expiry_ms != 0);
+        self.shards.set(shard, state);
+    }
+
+    /// Writes the group's own row.
+    pub(crate) fn store_group(&mut self, rows: &mut Txn<'_>, group: GroupRow) {
+        debug_assert_eq!(group_violation(&self.group, &group), None, "{:?} -> {group:?}", self.group);
+        rows.put(RowKey::Group.encode(), group.to_bytes());
+        self.group = group;
+    }
+
+    /// A machine without rows: the group before its Join.
+    fn initial(options: &Options) -> Self {
+        let base = options.incarnation.previous();
+        let mut configs = BTreeMap::new();
+        if base == ConfigNum(0) {
+            // Configuration 0 needs no fetching: it gives every shard to nobody.
+            let nobody = vec![GroupId::UNASSIGNED.get(); options.shards as usize];
+            configs.insert(base, Arc::new(ShardConfig { num: 0, shards: nobody }));
+        }
+        Self {
+            options: *options,
+            group: GroupRow { config: base.get(), reported: base.get(), ..GroupRow::default() },
+            configs: Arc::new(configs),
+            shards: ShardTable::new(options.shards),
+            moving: Arc::default(),
+            expiring: Arc::default(),
+            pending_source_gcs: Arc::default(),
+            freezes: Arc::default(),
+            dirty_shards: BTreeSet::new(),
+        }
+    }
+}
+
+impl StateMachine for ShardKv {
+    type Options = Options;
+    type Command = Command;
+    type Response = Response;
+    type Query = Query;
+    type QueryResult = QueryResult;
+    type Action = Action;
+    type Outcome = Outcome;
+
+    fn open(options: &Options, rows: &dyn Reader) -> Result<Self, EngineError> {
+        let mut kv = Self::initial(options);
+        let Some(group) = rows.get(&RowKey::Group.encode())? else { return Ok(kv) };
+        kv.group = GroupRow::decode_from(group)?;
+        kv.configs = Arc::new(open_configs(rows)?);
+        kv.pending_source_gcs = Arc::new(open_pending_source_gcs(rows)?);
+        kv.freezes = Arc::new(open_freezes(rows)?);
+        for row in rows.scan(&RowKey::SHARDS, &prefix_end(&RowKey::SHARDS)) {
+            let (key, value) = row?;
+            let Some(RowKey::Shard { shard }) = RowKey::decode(&key) else {
+                return Err(unexpected_key(&key));
+            };
+            if shard.get() >= options.shards {
+                return Err(unexpected_key(&key));
+            }
+            kv.cache_state(shard, ShardState::decode_from(value)?);
+        }
+        Ok(kv)
+    }
+
+    fn apply(&mut self, rows: &mut Txn<'_>, command: Command) -> Result<Response, EngineError> {
+        let refusal = |kind| self.refuse_if_frozen(kind).or_else(|| self.refuse_if_restoring(kind));
+        if let Some(refusal) = command.kind.as_ref().and_then(refusal) {
+            return Ok(Response { reply: Some(refusal) });
+        }
+        let reply = match command.kind {
+            None => Reply::refused(Code::Invalid, "a command without a kind: who proposed it may be too old"),
+            Some(Kind::Write(write)) => self.write(rows, write)?,
+            Some(Kind::Reconfigure(config)) => self.reconfigure(rows, config),
+            Some(Kind::InsertShards(chunk)) => self.insert_shards(rows, chunk)?,
+            Some(Kind::Seal(seal)) => self.seal(rows, seal),
+            Some(Kind::DeleteShards(at)) => self.delete_shards(rows, at),
+            Some(Kind::AckSourceGc(at)) => self.ack_source_gc(rows, at),
+            Some(Kind::AbandonMove(at)) => self.abandon_move(rows, at),
+            Some(Kind::Tick(tick)) => self.tick(rows, tick),
+            Some(Kind::Expire(tick)) => self.expire(rows, tick)?,
+            Some(Kind::SettledReported(reported)) => self.record_report(rows, reported),
+            Some(Kind::Freeze(freeze)) => self.freeze(rows, freeze),
+            Some(Kind::Thaw(thaw)) => self.thaw(rows, thaw),
+            Some(Kind::RenewFreeze(renew)) => self.renew_freeze(rows, renew),
+            Some(Kind::ExpireFreeze(expiry)) => self.expire_freeze(rows, expiry),
+            Some(Kind::OpenRestore(open)) => self.open_restore(rows, open),
+            Some(Kind::RestoreRows(batch)) => self.restore_rows(rows, batch)?,
+            Some(Kind::PublishRestore(publish)) => self.publish_restore(rows, publish),
+            Some(Kind::AbandonRestore(abandon)) => self.abandon_restore(rows, abandon)?,
+        };
+        Ok(Response { reply: Some(reply) })
+    }
+
+    fn finish_batch(&mut self, rows: &mut Txn<'_>) {
+        for shard in std::mem::take(&mut self.dirty_shards) {
+            write_state(rows, shard, self.state(shard));
+        }
+    }
+
+    fn query(&self, rows: &dyn Reader, query: Query) -> Result<QueryResult, EngineError> {
+        match query {
+            Query::Get { shard, key, now_ms } => self.get(rows, shard, &key, now_ms),
+            Query::Scan { shard, start, end, rows_max, keys_only, now_ms } => {
+                let range = crate::read::ScanRange { start, end, rows_max, keys_only };
+                self.scan(rows, shard, &range, now_ms)
+            }
+            Query::Transfer { shard, config, cursor, seal, bytes_max } => {
+                let request = crate::transfer::TransferRequest { shard, config, cursor, seal, bytes_max };
+                self.transfer(rows, request).map(QueryResult::Transfer)
+            }
+            Query::PrecheckWrite(write) => {
+                Ok(self.precheck_write(rows, write)?.map_or(QueryResult::NoRefusal, QueryResult::Reply))
+            }
+            Query::Restore { restore, file, shard } => {
+                self.restore_state(rows, restore, file, shard).map(QueryResult::Restore)
+            }
+            Query::Freeze(freeze) => Ok(QueryResult::Freeze(self.freeze_proof(freeze))),
+            Query::Status => Ok(QueryResult::Status(self.status())),
+            Query::Digest => self.digest(rows).map(QueryResult::Digest),
+        }
+    }
+
+    fn actions(&self) -> Vec<Action> {
+        self.pending_actions()
+    }
+
+    fn resolve(&self, action: &Action, outcome: Outcome) -> Option<Command> {
+        self.resolve_action(action, outcome).map(|kind| Command { kind: Some(kind) })
+    }
+
+    fn gc_epoch(&self) -> u64 {
+        self.group.gc_epoch
+    }
+
+    fn garbage(&self, rows: &dyn Reader) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
+        self.garbage_ranges(rows)
+    }
+}
+
+impl Hints<Command, Query> for ShardKv {
+    // Only a batch can hold another.
+    fn skip_decode_check(command: &Command) -> bool {
+        let is_single = |op: &Op| !matches!(op.kind, Some(OpKind::Batch(_)));
+        matches!(&command.kind, Some(Kind::Write(write)) if write.op.as_ref().is_some_and(is_single))
+    }
+
+    // Not the steps of a move: all writers of its shard may be waiting for one.
+    fn may_linger(command: &Command) -> bool {
+        matches!(&command.kind, Some(Kind::Write(_)))
+    }
+
+    fn may_block(command: &Command) -> bool {
+        matches!(&command.kind, Some(Kind::InsertShards(chunk)) if crate::install::may_block(chunk))
+    }
+
+    fn split_sideloaded(&self, command: &Command, bytes_min: usize) -> Option<Sideloaded<Command>> {
+        self.split_sideloaded_rows(command, bytes_min)
+    }
+
+    fn is_sideloaded(command: &Command) -> bool {
+        Self::has_sideloaded_rows(command)
+    }
+
+    fn is_point_read(&self, query: &Query) -> bool {
+        match query {
+            Query::Get { .. } | Query::PrecheckWrite(_) | Query::Freeze(_) | Query::Status => true,
+            Query::Transfer { shard, config, cursor: Some(cursor), .. } => {
+                self.is_nearly_caught_up(*shard, *config, cursor)
+            }
+            _ => false,
+        }
+    }
+
+    fn is_bulk_scan(query: &Query) -> bool {
+        matches!(query, Query::Transfer { .. } | Query::Digest)
+    }
+
+    fn is_bulk_loading(&self) -> bool {
+        self.is_restoring()
+    }
+}
+
+/// Done, or done before.
+pub(crate) fn ok_reply() -> Reply {
+    Reply::ok()
+}
+
+fn write_state(rows: &mut Txn<'_>, shard: ShardId, state: &ShardState) {
+    let key = RowKey::Shard { shard }.encode();
+    if *state == ShardState::default() {
+        rows.delete(key);
+    } else {
+        rows.put(key, state.to_bytes());
+    }
+}
+
+fn set_membership(set: &mut Arc<BTreeSet<ShardId>>, shard: ShardId, is_member: bool) {
+    if set.contains(&shard) != is_member {
+        let set = Arc::make_mut(set);
+        if is_member {
+            set.insert(shard)
+        } else {
+            set.remove(&shard)
+        };
+    }
+}
+
+fn open_configs(rows: &dyn Reader) -> Result<BTreeMap<ConfigNum, Arc<ShardConfig>>, EngineError> {
+    let mut configs = BTreeMap::new();
+    for row in rows.scan(&RowKey::CONFIGS, &prefix_end(&RowKey::CONFIGS)) {
+        let config = ShardConfig::decode_from(row?.1)?;
+        configs.insert(config.number(), Arc::new(config));
+    }
+    Ok(configs)
+}
+
+fn open_pending_source_gcs(
+    rows: &dyn Reader,
+) -> Result<BTreeMap<(ConfigNum, ShardId), GroupId>, EngineError> {
+    let mut pending = BTreeMap::new();
+    for row in rows.scan(&RowKey::PENDING_SOURCE_GCS, &prefix_end(&RowKey::PENDING_SOURCE_GCS)) {
+        let (key, value) = row?;
+        let Some(RowKey::PendingSourceGc { config, shard }) = RowKey::decode(&key) else {
+            return Err(unexpected_key(&key));
+        };
+        pending.insert((config, shard), GroupId(or_corrupt(decode_u64(&value), "pending source GC")?));
+    }
+    Ok(pending)
+}
+
+fn open_freezes(rows: &dyn Reader) -> Result<BTreeMap<u64, FreezeRow>, EngineError> {
+    let mut freezes = BTreeMap::new();
+    for row in rows.scan(&RowKey::FREEZES, &prefix_end(&RowKey::FREEZES)) {
+        let (key, value) = row?;
+        let Some(RowKey::Freeze { freeze }) = RowKey::decode(&key) else { return Err(unexpected_key(&key)) };
+        freezes.insert(freeze, FreezeRow::decode_from(value)?);
+    }
+    Ok(freezes)
+}
+
+fn unexpected_key(key: &[u8]) -> EngineError {
+    EngineError::corrupt(format!("a row that is not of this group: key {key:02x?}"))
+}

@@ -1,0 +1,287 @@
+//! Whatever a command holds, applying it does not panic, and every invariant holds afterwards: nothing a peer or a client
+//! can send harms a replica.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use flotilla_shardkv::api::command::{Kind, MoveId, Seal, SettledReported, Tick, Write};
+use flotilla_shardkv::api::freeze::{ExpireFreeze, Freeze, RenewFreeze, Thaw};
+use flotilla_shardkv::api::op::{self, Op};
+use flotilla_shardkv::api::restore::{AbandonRestore, OpenRestore, PublishRestore, RestoreRows};
+use flotilla_shardkv::api::{Chunk, Code, Command, FinalShardState, Query, Row, TransferCursor, WriteId};
+use flotilla_shardkv::{Options, ShardKv};
+use flotilla_shardkv_testkit::cluster::{self, Group, invariants};
+use flotilla_types::{ConfigNum, GroupId, Hints, ShardConfig, ShardId, Wire};
+use proptest::prelude::*;
+
+const KEYS: [&[u8]; 4] = [b"a", b"b", b"", b"{foo}1"];
+
+fn bytes() -> impl Strategy<Value = Bytes> {
+    prop_oneof![
+        4 => (0..KEYS.len()).prop_map(|key| Bytes::from_static(KEYS[key])),
+        1 => prop::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from),
+    ]
+}
+
+fn number() -> impl Strategy<Value = u64> + Clone {
+    prop_oneof![8 => 0u64..6, 1 => Just(u64::MAX), 1 => any::<u64>()]
+}
+
+fn small_number() -> impl Strategy<Value = u32> + Clone {
+    prop_oneof![8 => 0u32..4, 1 => any::<u32>()]
+}
+
+// Boxed, here and below, or the value trees would fill the stack.
+fn single_op() -> BoxedStrategy<op::Kind> {
+    prop_oneof![
+        bytes().prop_map(|key| op::Kind::Get(op::Get { key })),
+        (bytes(), bytes(), number()).prop_map(|(key, value, ttl_ms)| op::Kind::Put(op::Put {
+            key,
+            value,
+            ttl_ms
+        })),
+        (bytes(), bytes()).prop_map(|(key, suffix)| op::Kind::Append(op::Append { key, suffix })),
+        bytes().prop_map(|key| op::Kind::Delete(op::Delete { key })),
+        (bytes(), prop::option::of(bytes()), number(), number()).prop_map(|(key, new, version, ttl_ms)| {
+            let expected = (version > 2).then_some(op::Expected::Version(version));
+            op::Kind::CompareAndSet(op::CompareAndSet { key, expected, new, ttl_ms })
+        }),
+    ]
+    .boxed()
+}
+
+fn any_op() -> BoxedStrategy<Option<Op>> {
+    let kinds = prop_oneof![
+        4 => single_op(),
+        1 => prop::collection::vec(prop::option::weighted(0.9, single_op()), 0..4).prop_map(|kinds| {
+            op::Kind::Batch(op::Batch { ops: kinds.into_iter().map(|kind| Op { kind }).collect() })
+        }),
+        1 => single_op().prop_map(|inner| cluster::batch(vec![cluster::batch(vec![inner])])),
+    ];
+    prop::option::weighted(0.95, prop::option::weighted(0.95, kinds).prop_map(|kind| Op { kind })).boxed()
+}
+
+fn id() -> impl Strategy<Value = Option<WriteId>> {
+    let id = (number(), small_number(), number(), number())
+        .prop_map(|(client, lane, seq, issued_at_ms)| WriteId { client, lane, seq, issued_at_ms });
+    prop::option::weighted(0.95, id)
+}
+
+fn cursor() -> impl Strategy<Value = Option<TransferCursor>> {
+    let round = (small_number(), number(), number(), number());
+    let parts = (0i32..4, bytes(), number(), round);
+    let cursor = parts.prop_map(|(phase, key, counter, round)| {
+        let (rounds, round_until, round_bytes, previous_round_bytes) = round;
+        TransferCursor { phase, key, counter, rounds, round_until, round_bytes, previous_round_bytes }
+    });
+    prop::option::weighted(0.7, cursor)
+}
+
+// Rows that are right, nearly right, or anything.
+fn row() -> BoxedStrategy<Row> {
+    let data = (number(), number(), bytes()).prop_map(|(version, expiry, value)| {
+        let (version, expiry) = (version.to_be_bytes(), expiry.to_be_bytes());
+        Bytes::from([&[1][..], &version, &expiry, &value].concat())
+    });
+    let session = (number(), number(), 0u8..4, 0u8..2).prop_map(|(seq, issued, code, batch)| {
+        let (seq, issued) = (seq.to_be_bytes(), issued.to_be_bytes());
+        Bytes::from([&[1][..], &seq, &issued, &[code], &[0; 8], &[0, batch]].concat())
+    });
+    let lane = number().prop_map(|client| Bytes::from([&client.to_be_bytes()[..], &[0; 4]].concat()));
+    prop_oneof![
+        4 => (bytes(), prop::option::weighted(0.8, data)).prop_map(|(key, value)| Row { kind: 0, key, value }),
+        2 => (lane, prop::option::weighted(0.8, session)).prop_map(|(key, value)| Row { kind: 1, key, value }),
+        1 => (0i32..3, bytes(), prop::option::of(bytes())).prop_map(|(kind, key, value)| Row { kind, key, value }),
+    ]
+    .boxed()
+}
+
+fn chunk() -> BoxedStrategy<Chunk> {
+    let last = prop::option::weighted(
+        0.3,
+        (number(), number(), number()).prop_map(|(counter, time_ms, floor_ms)| FinalShardState {
+            counter,
+            time_ms,
+            floor_ms,
+        }),
+    );
+    let parts =
+        (small_number(), number(), cursor(), cursor(), prop::collection::vec(row(), 0..5), last, number());
+    parts
+        .prop_map(|(shard, config, cursor, next, rows, last, remaining_bytes)| Chunk {
+            shard,
+            config,
+            cursor,
+            next,
+            rows,
+            last,
+            remaining_bytes,
+            sideloaded: None,
+        })
+        .boxed()
+}
+
+fn kind() -> BoxedStrategy<Kind> {
+    let at = (small_number(), number()).prop_map(|(shard, config)| MoveId { shard, config });
+    let tick = (small_number(), number()).prop_map(|(shard, now_ms)| Tick { shard, now_ms });
+    prop_oneof![
+        6 => (small_number(), id(), any_op(), number())
+            .prop_map(|(shard, id, op, now_ms)| Kind::Write(Write { shard, id, op, now_ms })),
+        3 => (number(), prop::collection::vec(0u64..3, 0..4)).prop_map(|(num, shards)| Kind::Reconfigure(ShardConfig { num, shards })),
+        5 => chunk().prop_map(Kind::InsertShards),
+        2 => (small_number(), number(), cursor(), number())
+            .prop_map(|(shard, config, cursor, now_ms)| Kind::Seal(Seal { shard, config, cursor, now_ms })),
+        2 => at.clone().prop_map(Kind::DeleteShards),
+        1 => at.prop_map(Kind::AckSourceGc),
+        1 => tick.clone().prop_map(Kind::Tick),
+        1 => tick.prop_map(Kind::Expire),
+        1 => number().prop_map(|settled| Kind::SettledReported(SettledReported { settled })),
+        4 => (small_number(), number(), number(), number(), number()).prop_map(|(freeze, migration, config, lease_ms, now_ms)|
+            Kind::Freeze(Freeze { freeze: freeze.into(), migration, config, lease_ms, now_ms })),
+        1 => small_number().prop_map(|freeze| Kind::Thaw(Thaw { freeze: freeze.into() })),
+        1 => small_number().prop_map(|freeze| Kind::RenewFreeze(RenewFreeze { freeze: freeze.into() })),
+        2 => (small_number(), number()).prop_map(|(restore, config)| Kind::OpenRestore(OpenRestore { restore: restore.into(), config })),
+        1 => small_number().prop_map(|restore| Kind::PublishRestore(PublishRestore { restore: restore.into() })),
+        1 => (small_number(), small_number()).prop_map(|(restore, fresh)| {
+            Kind::AbandonRestore(AbandonRestore { restore: restore.into(), fresh_config: fresh.into() })
+        }),
+        2 => ((small_number(), small_number(), small_number(), number()), any::<bool>(), prop::collection::vec(row(), 0..5), number(), number()).prop_map(
+            |((restore, shard, file, batch), last, rows, counter, time_ms)| Kind::RestoreRows(RestoreRows {
+                restore: restore.into(), shard, file, batch, last, rows, counter, time_ms, floor_ms: time_ms, sideloaded: None,
+            })),
+        1 => (small_number(), small_number()).prop_map(|(freeze, renewals)|
+            Kind::ExpireFreeze(ExpireFreeze { freeze: freeze.into(), renewals: renewals.into() })),
+    ]
+    .boxed()
+}
+
+/// A dump has each key once; one that has not is found out when the keys are counted in the end.
+fn without_duplicate_restore_keys(mut kinds: Vec<Kind>) -> Vec<Kind> {
+    let mut seen = BTreeSet::new();
+    for kind in &mut kinds {
+        if let Kind::RestoreRows(batch) = kind {
+            batch.rows.retain(|row| row.kind != 0 || seen.insert(row.key.clone()));
+        }
+    }
+    kinds
+}
+
+fn group() -> Group {
+    let mut options = Options::new(GroupId(1), ConfigNum(1), 3);
+    options.limits.session_rows_max = 3;
+    options.limits.session_window_ms = 4;
+    options.limits.expire_keys_max = 1;
+    let mut group = Group::new(options);
+    group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 2, 1] }));
+    group.commit(Kind::Reconfigure(ShardConfig { num: 2, shards: vec![1, 1, 2] }));
+    group
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 300, max_shrink_iters: 3000, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn arbitrary_commands_preserve_invariants(kinds in prop::collection::vec(kind(), 1..60)) {
+        let mut group = group();
+        for kind in without_duplicate_restore_keys(kinds) {
+            group.commit(kind);
+        }
+    }
+
+    // `Group::commit` compares what a dump would hold before and after each command while the group is frozen.
+    #[test]
+    fn frozen_group_changes_nothing(
+        before in prop::collection::vec(kind(), 0..12),
+        frozen in prop::collection::vec(kind(), 1..40),
+    ) {
+        let mut options = Options::new(GroupId(1), ConfigNum(1), 3);
+        options.limits.session_rows_max = 3;
+        let mut group = Group::new(options);
+        group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 1, 1] }));
+        for kind in before.into_iter().filter(|kind| !matches!(kind, Kind::Reconfigure(_) | Kind::OpenRestore(_))) {
+            group.commit(kind);
+        }
+        let freeze = Freeze { freeze: 1 << 40, migration: 1, config: 1, lease_ms: 1, now_ms: 5 };
+        group.commit(Kind::Freeze(freeze));
+        prop_assert!(group.leader.kv.is_frozen());
+        let first = group.leader.kv.freeze_proof(freeze.freeze).expect("in force");
+        for kind in frozen {
+            group.commit(kind);
+        }
+        let last = group.leader.kv.freeze_proof(freeze.freeze).expect("nobody thawed this one");
+        prop_assert!(last.writes == first.writes);
+    }
+
+    #[test]
+    fn arbitrary_commands_during_restore_preserve_invariants(kinds in prop::collection::vec(kind(), 1..60)) {
+        let mut group = Group::new(Options::new(GroupId(1), ConfigNum(1), 3));
+        group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1, 1, 1] }));
+        group.commit(Kind::OpenRestore(OpenRestore { restore: 1, config: 1 }));
+        prop_assert!(group.leader.kv.is_restoring());
+        for kind in without_duplicate_restore_keys(kinds) {
+            group.commit(kind);
+        }
+    }
+
+    #[test]
+    fn corrupted_commands_preserve_invariants(kind in kind(), flips in prop::collection::vec((any::<usize>(), any::<u8>()), 1..6)) {
+        let mut bytes = Command { kind: Some(kind) }.to_bytes().to_vec();
+        for (at, to) in flips {
+            if !bytes.is_empty() {
+                let index = at % bytes.len();
+                bytes[index] = to;
+            }
+        }
+        let mut group = group();
+        if let Ok(command) = Command::decode_from(bytes.into()) {
+            group.leader.apply(&command);
+            invariants::check(&group.leader);
+        }
+    }
+
+    #[test]
+    fn arbitrary_queries_do_not_panic(
+        kinds in prop::collection::vec(kind(), 1..20),
+        (shard, config, cursor, seal, bytes_max) in (small_number(), number(), cursor(), any::<bool>(), any::<usize>()),
+        (start, end, now_ms) in (bytes(), bytes(), number()),
+    ) {
+        let mut group = group();
+        for kind in without_duplicate_restore_keys(kinds) {
+            group.commit(kind);
+        }
+        let (shard, config) = (ShardId(shard), ConfigNum(config));
+        group.leader.query(Query::Transfer { shard, config, cursor, seal, bytes_max });
+        group.leader.query(Query::Scan { shard, start: start.clone(), end, rows_max: bytes_max, keys_only: seal, now_ms });
+        group.leader.query(Query::Get { shard, key: start, now_ms });
+    }
+}
+
+#[test]
+fn only_batches_need_decode_check() {
+    let command = |kind| {
+        let op = Some(Op { kind: Some(kind) });
+        Command { kind: Some(Kind::Write(Write { shard: 0, id: None, op, now_ms: 0 })) }
+    };
+    let put = cluster::put(b"a", b"1", 0);
+    assert!(ShardKv::skip_decode_check(&command(put.clone())));
+    assert!(!ShardKv::skip_decode_check(&command(cluster::batch(vec![put]))));
+}
+
+#[test]
+fn session_expired_reply_carries_time_above_floor() {
+    let mut options = Options::new(GroupId(1), ConfigNum(1), 1);
+    options.limits.session_rows_max = 3;
+    let mut group = Group::new(options);
+    group.commit(Kind::Reconfigure(ShardConfig { num: 1, shards: vec![1] }));
+    let mut write = |client, issued_at_ms| {
+        let id = Some(WriteId { client, lane: 0, seq: 1, issued_at_ms });
+        let op = Some(Op { kind: Some(cluster::put(b"a", b"1", 0)) });
+        group.commit(Kind::Write(Write { shard: 0, id, op, now_ms: 1_000_000 }))
+    };
+    for client in 1..=6 {
+        assert_eq!(write(client, 1_059_000 + client).code(), Code::Ok, "client {client}");
+    }
+    let refused = write(7, 1_000_000);
+    assert_eq!(refused.code(), Code::SessionExpired);
+    assert_eq!(write(7, refused.time_ms).code(), Code::Ok);
+}

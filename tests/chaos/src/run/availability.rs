@@ -1,0 +1,268 @@
+//! How well the cluster served meanwhile: operations per second before the first fault and over all, the longest silence with each class of
+//! faults, and whether a shard at rest was ever silent for too long (I8).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_checker::history::{Fault, HistoryLine, Operation, Violation};
+use flotilla_checker::invariants::availability;
+
+use crate::faults::FaultClass;
+
+const SECOND: u64 = 1_000_000_000;
+/// So long after a fault, its consequences are not over.
+const FAULT_GRACE_NS: u64 = 3 * SECOND;
+
+/// So long a run goes on before the first fault, to see what the load comes to: later, hardly a second is without one.
+pub(crate) const BASELINE_DURATION: Duration = Duration::from_secs(4);
+/// So many whole seconds without faults make a rate worth looking at. There are as many in [`BASELINE_DURATION`].
+const BASELINE_SECONDS_MIN: u64 = 3;
+
+/// While one node is gone at most, so many times fewer are enough: clients that never rest soon all wait for the group that elects, and the
+/// node's next start takes its part of the machine.
+const MILD_SLOWDOWN_MAX: f64 = 2.0;
+/// So much time of that makes a rate worth looking at: a single election must not decide.
+const MILD_SAMPLE_NS_MIN: u64 = 20 * SECOND;
+
+/// Over the whole run, faults included, so many times fewer operations than before the first are enough: killing all nodes
+/// again and again leaves hardly more.
+const OVERALL_SLOWDOWN_MAX: f64 = 4.0;
+
+/// How long a shard at rest may answer nobody while no fault is near, nor has been for [`FAULT_GRACE_NS`].
+///
+/// What the record shows to stir is excused, elections too, so the shard's leader is the same all the while; one that is silent for
+/// longer would have been replaced. In the simulation that takes three longest election timeouts and two pauses of a client, 3 s with
+/// the settings used here. The rest is for two cores that serve all nodes and clients. More than the deadline of clients it cannot
+/// be: what they gave up is no proof that somebody waited.
+const OUTAGE_NS_MAX: u64 = 4 * SECOND;
+
+/// What service was like.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct AvailabilityStats {
+    /// Acknowledged operations.
+    pub acked: u64,
+    /// The same for each second from the first of them until all was healed.
+    pub per_second: f64,
+    /// The same for each second before the first fault; none: there were too few of them.
+    pub baseline_per_second: Option<f64>,
+    /// The same while a fault struck alone that takes away one node at most; none: that was too short.
+    pub mild_per_second: Option<f64>,
+    /// For each class of faults: how often, and the longest time without any acknowledged operation, in milliseconds.
+    pub longest_outage_ms: BTreeMap<String, (u64, u64)>,
+}
+
+impl AvailabilityStats {
+    /// Where it was below this floor of operations a second.
+    pub(crate) fn throughput_shortfalls(&self, throughput_min: f64) -> Vec<String> {
+        let overall = (self.per_second, throughput_min / OVERALL_SLOWDOWN_MAX, "over the whole run");
+        let baseline = self.baseline_per_second.map(|rate| (rate, throughput_min, "before the first fault"));
+        let mild =
+            self.mild_per_second.map(|rate| (rate, throughput_min / MILD_SLOWDOWN_MAX, "with one node gone"));
+        let below = baseline
+            .into_iter()
+            .chain(mild)
+            .chain([overall])
+            .filter(|(rate, throughput_min, _)| rate < throughput_min);
+        below
+            .map(|(rate, throughput_min, when)| {
+                format!("{rate:.0} operations/s {when}, {throughput_min:.0} wanted")
+            })
+            .collect()
+    }
+}
+
+/// Measures what was recorded until then; `acks` is when operations were acknowledged.
+pub(crate) fn measure(lines: &[HistoryLine], mut acks: Vec<u64>, until_ns: u64) -> AvailabilityStats {
+    acks.retain(|at| *at <= until_ns);
+    acks.sort_unstable();
+    let faults: Vec<&Fault> = lines
+        .iter()
+        .filter_map(|line| match line {
+            HistoryLine::Fault(fault) => Some(fault),
+            _ => None,
+        })
+        .collect();
+    let (Some(first), Some(last)) = (acks.first(), acks.last()) else { return AvailabilityStats::default() };
+    let mut stats = AvailabilityStats { acked: acks.len() as u64, ..AvailabilityStats::default() };
+    stats.per_second = stats.acked as f64 / ((until_ns - first).max(1) as f64 / SECOND as f64);
+    stats.baseline_per_second = baseline_rate(&acks, &faults);
+    stats.mild_per_second = mild_fault_rate(&acks, &faults);
+    for fault in &faults {
+        let end = fault.until_ns.unwrap_or(*last) + FAULT_GRACE_NS;
+        let outage_ms = longest_outage(&acks, fault.at_ns, end.min(until_ns)) / 1_000_000;
+        let entry = stats.longest_outage_ms.entry(fault.kind.clone()).or_default();
+        *entry = (entry.0 + 1, entry.1.max(outage_ms));
+    }
+    stats
+}
+
+/// What may excuse shards that were silent. As in the simulation, but for faults: here their consequences take longer.
+pub(crate) fn context_lines(lines: &[HistoryLine]) -> Vec<HistoryLine> {
+    let extend =
+        |fault: &Fault| Fault { until_ns: fault.until_ns.map(|end| end + FAULT_GRACE_NS), ..fault.clone() };
+    let relevant = lines.iter().filter_map(|line| match line {
+        HistoryLine::Fault(fault) => Some(HistoryLine::Fault(extend(fault))),
+        HistoryLine::Run(_) | HistoryLine::View(_) => Some(line.clone()),
+        _ => None,
+    });
+    relevant.collect()
+}
+
+/// I8: of the shards that these operations are about, those that were silent for too long without a reason.
+pub(crate) fn unexplained_outages(context: &mut Vec<HistoryLine>, history: Vec<Operation>) -> Vec<Violation> {
+    let before = context.len();
+    context.extend(history.into_iter().map(HistoryLine::Op));
+    let found = availability::find(context, OUTAGE_NS_MAX);
+    context.truncate(before);
+    found.iter().filter_map(|gap| gap.violation(OUTAGE_NS_MAX)).collect()
+}
+
+/// Acknowledged operations in the whole seconds before the first fault. Later ones without a fault are mostly those in which a cluster that
+/// takes long to recover still does so.
+fn baseline_rate(acks: &[u64], faults: &[&Fault]) -> Option<f64> {
+    let fault = faults.iter().map(|fault| fault.at_ns).min().unwrap_or(u64::MAX);
+    let (from, to) = (acks.first()? / SECOND + 1, fault.min(*acks.last()?) / SECOND);
+    let seconds = to.saturating_sub(from);
+    let within = acks.iter().filter(|ack| (from..to).contains(&(*ack / SECOND))).count();
+    (seconds >= BASELINE_SECONDS_MIN).then(|| within as f64 / seconds as f64)
+}
+
+/// Acknowledged operations in the time of mild faults that struck alone.
+fn mild_fault_rate(acks: &[u64], faults: &[&Fault]) -> Option<f64> {
+    let is_mild = |kind: &str| FaultClass::ALL.iter().any(|class| class.is_mild() && class.name() == kind);
+    let span = |fault: &&Fault| Some((fault.at_ns, fault.until_ns?, is_mild(&fault.kind)));
+    let spans: Vec<(u64, u64, bool)> = faults.iter().filter_map(span).collect();
+    let is_alone = |at: usize| {
+        let (from, to, _) = spans[at];
+        // What a mild one leads to is over soon.
+        let effective_end = |end: u64, mild: bool| if mild { end } else { end + FAULT_GRACE_NS };
+        let mut others = spans.iter().enumerate().filter(|(other, _)| *other != at);
+        others.all(|(_, (start, end, mild))| *start >= to || effective_end(*end, *mild) <= from)
+    };
+    let alone = (0..spans.len()).filter(|at| spans[*at].2 && is_alone(*at)).map(|at| spans[at]);
+    let before = |at: u64| acks.partition_point(|ack| *ack < at);
+    let (mut time, mut within) = (0, 0);
+    for (from, to, _) in alone {
+        time += to - from;
+        within += before(to) - before(from);
+    }
+    (time >= MILD_SAMPLE_NS_MIN).then(|| within as f64 / (time as f64 / SECOND as f64))
+}
+
+/// The longest time without an acknowledged operation that reaches into this time.
+fn longest_outage(acks: &[u64], from: u64, to: u64) -> u64 {
+    let start = acks.partition_point(|ack| *ack < from).saturating_sub(1);
+    let mut longest = 0;
+    let mut before = acks.get(start).copied().unwrap_or(from).min(from);
+    for ack in &acks[start.min(acks.len())..] {
+        longest = longest.max(ack.saturating_sub(before));
+        before = *ack;
+        if before > to {
+            return longest;
+        }
+    }
+    longest.max(to.saturating_sub(before))
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_checker::history::{Action, NodeView, OpOutcome, OpReply, ReplicaView, ShardView};
+
+    use super::*;
+
+    #[test]
+    fn finds_longest_outage() {
+        let acks = [1, 2, 10, 11, 30];
+        assert_eq!(longest_outage(&acks, 3, 9), 8);
+        assert_eq!(longest_outage(&acks, 9, 12), 19);
+        assert_eq!(longest_outage(&acks, 31, 50), 20);
+        assert_eq!(longest_outage(&[], 5, 9), 4);
+    }
+
+    #[test]
+    fn low_throughput_is_reported_for_each_phase() {
+        let stats = |baseline_per_second, per_second| AvailabilityStats {
+            per_second,
+            baseline_per_second,
+            ..AvailabilityStats::default()
+        };
+        assert_eq!(stats(Some(500.0), 125.0).throughput_shortfalls(500.0), Vec::<String>::new());
+        assert_eq!(stats(Some(499.0), 499.0).throughput_shortfalls(500.0).len(), 1);
+        assert_eq!(
+            stats(None, 124.0).throughput_shortfalls(500.0),
+            ["124 operations/s over the whole run, 125 wanted"]
+        );
+        let mild = |rate| AvailabilityStats { mild_per_second: Some(rate), ..stats(None, 200.0) };
+        assert_eq!(mild(250.0).throughput_shortfalls(500.0), Vec::<String>::new());
+        assert_eq!(
+            mild(249.0).throughput_shortfalls(500.0),
+            ["249 operations/s with one node gone, 250 wanted"]
+        );
+        assert_eq!(AvailabilityStats::default().throughput_shortfalls(1.0).len(), 1, "no traffic at all");
+        assert_eq!(AvailabilityStats::default().throughput_shortfalls(0.0).len(), 0);
+    }
+
+    fn get(called: u64, returned: u64) -> Operation {
+        Operation {
+            client: 1,
+            key: "k".to_owned().into(),
+            action: Action::Get,
+            called_ns: called,
+            returned_ns: Some(returned),
+            outcome: OpOutcome::Ok(OpReply::default()),
+        }
+    }
+
+    #[test]
+    fn stable_shard_outage_is_reported_unless_near_fault() {
+        let view = |second: u64| {
+            let shards = vec![ShardView { phase: "serving".to_owned(), config: 1, ..ShardView::default() }];
+            let leader = ReplicaView { gid: 1, role: "leader".to_owned(), shards, ..ReplicaView::default() };
+            HistoryLine::View(NodeView { at_ns: second * SECOND, node: 1, replicas: Some(vec![leader]) })
+        };
+        let mut lines: Vec<HistoryLine> = (0..40).map(view).collect();
+        let found = |lines: &[HistoryLine]| {
+            unexplained_outages(&mut context_lines(lines), vec![get(20 * SECOND, 25 * SECOND)])
+        };
+        assert!(matches!(&found(&lines)[..], [violation] if violation.check == "availability"));
+        lines.push(HistoryLine::Fault(Fault { at_ns: 16 * SECOND, until_ns: Some(17 * SECOND), ..fault() }));
+        assert_eq!(found(&lines), []);
+    }
+
+    fn fault() -> Fault {
+        let [kind, detail, evidence] = ["pause", "", ""].map(str::to_owned);
+        Fault { at_ns: 0, until_ns: Some(SECOND), kind, nodes: Vec::new(), detail, evidence }
+    }
+
+    #[test]
+    fn load_ending_early_lowers_rate() {
+        let rate = measure(&[], (0..10).map(|second| second * SECOND).collect(), 20 * SECOND).per_second;
+        assert!((0.49..0.51).contains(&rate), "{rate}");
+    }
+
+    #[test]
+    fn baseline_covers_seconds_before_first_fault() {
+        let acks: Vec<u64> = (0..100).map(|tenth| tenth * SECOND / 10).collect();
+        let at = |second: u64| Fault { at_ns: second * SECOND, ..fault() };
+        assert_eq!(baseline_rate(&acks, &[]), Some(10.0));
+        assert_eq!(baseline_rate(&acks, &[&at(8), &at(5)]), Some(10.0));
+        assert_eq!(baseline_rate(&acks, &[&at(3)]), None, "the first second is not whole");
+    }
+
+    #[test]
+    fn mild_fault_rate_excludes_overlapping_faults() {
+        let acks: Vec<u64> = (0..1000).map(|tenth| tenth * SECOND / 10).collect();
+        let of = |kind: &str, from: u64, to: u64| Fault {
+            at_ns: from * SECOND,
+            until_ns: Some(to * SECOND),
+            kind: kind.to_owned(),
+            ..fault()
+        };
+        let rate = |faults: &[Fault]| mild_fault_rate(&acks, &faults.iter().collect::<Vec<_>>());
+        assert_eq!(rate(&[of("kill", 10, 20), of("power_loss", 20, 30)]), Some(10.0));
+        assert_eq!(rate(&[of("kill", 10, 29)]), None, "too short");
+        assert_eq!(rate(&[of("kill", 10, 40), of("power_loss", 39, 41)]), None, "two nodes are gone");
+        assert_eq!(rate(&[of("kill_all", 5, 8), of("kill", 10, 40)]), None, "all had just been gone");
+        assert_eq!(rate(&[of("kill_all", 5, 8), of("kill", 11, 40), of("pause", 40, 90)]), Some(10.0));
+    }
+}

@@ -1,0 +1,75 @@
+//! Bytes that are mostly text: keys and values in a record.
+
+use bytes::Bytes;
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Any bytes. In JSON a string where they are UTF-8 that does not start with `\u{0}`, else `\u{0}` and hexadecimal digits.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct ByteString(pub Bytes);
+
+impl ByteString {
+    /// The bytes.
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl std::fmt::Debug for ByteString {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "\"{}\"", self.0.escape_ascii())
+    }
+}
+
+impl std::fmt::Display for ByteString {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.0.escape_ascii())
+    }
+}
+
+impl<T: Into<Bytes>> From<T> for ByteString {
+    fn from(bytes: T) -> Self {
+        Self(bytes.into())
+    }
+}
+
+impl Serialize for ByteString {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match std::str::from_utf8(&self.0) {
+            Ok(text) if !text.starts_with('\0') => serializer.serialize_str(text),
+            _ => {
+                let hex: String = self.0.iter().map(|byte| format!("{byte:02x}")).collect();
+                serializer.serialize_str(&format!("\0{hex}"))
+            }
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for ByteString {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let Some(hex) = text.strip_prefix('\0') else { return Ok(Self(text.into())) };
+        let bad = || D::Error::custom("after \\u0000 must come pairs of hexadecimal digits");
+        let digits: Option<Vec<u8>> = hex
+            .bytes()
+            .map(|digit| char::from(digit).to_digit(16).and_then(|d| u8::try_from(d).ok()))
+            .collect();
+        let digits = digits.filter(|digits| digits.len() % 2 == 0).ok_or_else(bad)?;
+        Ok(Self(digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect::<Vec<u8>>().into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_bytes_round_trip_through_json() {
+        for bytes in [&b"plain"[..], b"", b"\0", b"\0ab", b"\xff\xfe", "\u{e9}\n\"".as_bytes()] {
+            let text = ByteString::from(bytes.to_vec());
+            let json = serde_json::to_string(&text).expect("a string");
+            assert_eq!(serde_json::from_str::<ByteString>(&json).expect("a text"), text, "{json}");
+        }
+        assert!(serde_json::from_str::<ByteString>("\"\\u0000abc\"").is_err());
+    }
+}

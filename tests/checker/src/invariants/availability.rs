@@ -1,0 +1,255 @@
+//! I8: shards that do not move show no gap above a bound.
+//!
+//! A gap is a time in which somebody waited for a shard and nobody was answered (the report's outages). It counts only as far as
+//! nothing excuses it: no fault was there or had just ended, and as far as the views tell nothing stirred about the shard:
+//! the same group served it in the same life, under the same leader in the same term, not frozen. Other shards may come and go
+//! meanwhile. What stirs while a gap lasts excuses the rest of it, not the time before.
+//!
+//! Time in which nobody asked is no part of a gap: a call that was refused at once, as in a short freeze, begins none that lasts until
+//! somebody happens to come again.
+//!
+//! What it does not check: shards that move, or whose group elects (the report's table shows those gaps); runs whose trouble is
+//! no fault of the record, such as a network that is always bad: whoever calls must leave these out. Between two views of the
+//! record something may stir and rest again unseen, and then a gap is called one that was not.
+
+use std::collections::BTreeMap;
+
+use crate::history::{HistoryLine, NodeView, OpOutcome, ReplicaView, Violation};
+use crate::report::outage::{Outage, attribution_window, outages};
+use crate::report::sorted_history::SortedHistory;
+
+/// What is seen in two views has stirred in between, and a view may be a moment older than its stamp.
+const SLACK_NS: u64 = 500_000_000;
+
+/// Whoever was refused and comes again so soon has waited all the while.
+const RETRY_INTERVAL_NS_MAX: u64 = 300_000_000;
+
+/// From when until when something excuses a gap that is there.
+type ExemptInterval = (u64, u64);
+
+/// A gap that nothing excuses.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct UnexplainedOutage {
+    shard: u32,
+    outage: Outage,
+    /// For how long somebody waited in it without a pause.
+    waited_ns: u64,
+}
+
+/// The gaps in which somebody waited for longer than this.
+pub fn find(lines: &[HistoryLine], above_ns: u64) -> Vec<UnexplainedOutage> {
+    let history = SortedHistory::new(lines);
+    let unstable = unstable_intervals(&history.views);
+    let faults: Vec<ExemptInterval> = history.faults.iter().map(|fault| attribution_window(fault)).collect();
+    let is_long = |outage: &Outage| outage.length() > above_ns;
+    let mut found = Vec::new();
+    for (shard, outages) in outages(&history) {
+        let shard_unstable = unstable.get(&shard).map_or(&[][..], Vec::as_slice);
+        let long = outages.into_iter().filter(is_long);
+        let unexplained = long
+            .map(|outage| truncate_at_exemption(outage, shard_unstable.iter().chain(&faults)))
+            .filter(is_long);
+        let outages = unexplained.map(|outage| UnexplainedOutage {
+            shard,
+            outage,
+            waited_ns: waited_ns(&history, shard, outage),
+        });
+        found.extend(outages.filter(|outage| outage.waited_ns > above_ns));
+    }
+    found
+}
+
+impl UnexplainedOutage {
+    /// What is wrong with it, if somebody waited for longer than this.
+    pub fn violation(&self, bound_ns: u64) -> Option<Violation> {
+        let ms = |ns: u64| ns / 1_000_000;
+        let Self { shard, outage, waited_ns } = *self;
+        let message = format!(
+            "shard {shard}, which did not move, answered nobody for {} ms (from {} to {} ms), more than {}",
+            ms(outage.length()),
+            ms(outage.from),
+            ms(outage.to),
+            ms(bound_ns)
+        );
+        let violation = Violation { at_ns: outage.to, check: "availability".to_owned(), message, key: None };
+        (waited_ns > bound_ns).then_some(violation)
+    }
+}
+
+/// For how long somebody waited without a pause during an outage. When those of unknown outcome gave up is not known: they do not count,
+/// and those that came after them do.
+fn waited_ns(history: &SortedHistory<'_>, shard: u32, outage: Outage) -> u64 {
+    let own = history.operations.iter().filter(|operation| history.shard_of(&operation.key) == shard);
+    let known = own.filter(|operation| !matches!(operation.outcome, OpOutcome::Unknown { .. }));
+    let mut waits: Vec<(u64, u64)> = known
+        .filter_map(|operation| {
+            let to = operation.returned_ns?.min(outage.to);
+            Some((operation.called_ns.max(outage.from), to))
+        })
+        .filter(|(from, to)| from < to)
+        .collect();
+    waits.sort_unstable();
+    let (mut longest, mut span) = (0, (0, 0));
+    for (from, to) in waits {
+        span = if from <= span.1 + RETRY_INTERVAL_NS_MAX && span.1 > 0 {
+            (span.0, span.1.max(to))
+        } else {
+            (from, to)
+        };
+        longest = longest.max(span.1 - span.0);
+    }
+    longest
+}
+
+/// An outage up to the first excuse. Nothing is left of it if there was one when it began.
+fn truncate_at_exemption<'a>(outage: Outage, exemptions: impl Iterator<Item = &'a ExemptInterval>) -> Outage {
+    let ahead = exemptions.filter(|(_, until)| *until >= outage.from).map(|(since, _)| *since);
+    let to = ahead.min().unwrap_or(outage.to).clamp(outage.from, outage.to);
+    Outage { to, ..outage }
+}
+
+/// Who serves a shard, as its leader says: node, group, incarnation and term; none: it does not rest.
+type StableOwner = Option<(u64, u64, u64, u64)>;
+
+/// When something stirred about each shard: between two views that differ, and at each that says so itself.
+fn unstable_intervals(views: &[&NodeView]) -> BTreeMap<u32, Vec<ExemptInterval>> {
+    let mut last: BTreeMap<u32, (u64, StableOwner)> = BTreeMap::new();
+    let mut found: BTreeMap<u32, Vec<ExemptInterval>> = BTreeMap::new();
+    let around = |since: u64, until: u64| (since.saturating_sub(SLACK_NS), until.saturating_add(SLACK_NS));
+    for view in views {
+        let leaders = view.replicas.iter().flatten().filter(|replica| replica.role == "leader");
+        for (shard, owner) in leaders.flat_map(|leader| stable_owners(view.node, leader)) {
+            let before = last.insert(shard, (view.at_ns, owner));
+            let since = before.map_or(0, |(at_ns, _)| at_ns);
+            if owner.is_none() || before.is_none_or(|(_, before)| before != owner) {
+                found.entry(shard).or_default().push(around(since, view.at_ns));
+            }
+        }
+    }
+    // Before the first view of a shard, and after its last one, nothing is known.
+    for (shard, (at_ns, _)) in last {
+        found.entry(shard).or_default().push(around(at_ns, u64::MAX));
+    }
+    found
+}
+
+fn stable_owners(node: u64, leader: &ReplicaView) -> impl Iterator<Item = (u32, StableOwner)> + '_ {
+    let frozen = !leader.freezes.is_empty();
+    leader.shards.iter().map(move |shard| {
+        let serving = matches!(&shard.phase[..], "serving" | "gcing") && !frozen;
+        let owner = (node, leader.gid, leader.incarnation, leader.term);
+        (shard.shard, serving.then_some(owner))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::{Action, Fault, OpReply, Operation, RunInfo, ShardView};
+
+    const SECOND: u64 = 1_000_000_000;
+
+    fn get(called: u64, returned: u64) -> HistoryLine {
+        let [called_ns, returned_ns] = [called, returned].map(|ms| ms * 1_000_000);
+        HistoryLine::Op(Operation {
+            client: 1,
+            key: "k".into(),
+            action: Action::Get,
+            called_ns,
+            returned_ns: Some(returned_ns),
+            outcome: OpOutcome::Ok(OpReply::default()),
+        })
+    }
+
+    fn view(second: u64, term: u64, phase: &str) -> HistoryLine {
+        let shard = ShardView { phase: phase.to_owned(), config: 1, ..ShardView::default() };
+        let role = "leader".to_owned();
+        let replica =
+            ReplicaView { gid: 1, member: 1, term, role, shards: vec![shard], ..ReplicaView::default() };
+        HistoryLine::View(NodeView { at_ns: second * SECOND, node: 1, replicas: Some(vec![replica]) })
+    }
+
+    fn run(more: Vec<HistoryLine>) -> Vec<HistoryLine> {
+        let mut run = RunInfo::default();
+        run.params.insert("shards".to_owned(), "1".to_owned());
+        [vec![HistoryLine::Run(run), get(10_000, 10_010), get(20_000, 23_000)], more].concat()
+    }
+
+    fn check(lines: &[HistoryLine], bound_ns: u64) -> Vec<Violation> {
+        find(lines, bound_ns).iter().filter_map(|outage| outage.violation(bound_ns)).collect()
+    }
+
+    fn stable_views() -> Vec<HistoryLine> {
+        (0..40).map(|second| view(second, 1, "serving")).collect()
+    }
+
+    #[test]
+    fn outage_of_stable_shard_is_detected() {
+        let found = check(&run(stable_views()), SECOND);
+        assert!(
+            matches!(&found[..], [violation] if violation.check == "availability" && violation.message.contains("3000 ms")),
+            "{found:?}"
+        );
+        assert_eq!(check(&run(stable_views()), 4 * SECOND), []);
+        let outages = find(&run(stable_views()), SECOND);
+        assert_eq!((outages.len(), outages[0].violation(4 * SECOND)), (1, None), "found, and not too long");
+    }
+
+    fn refused(called: u64) -> HistoryLine {
+        let HistoryLine::Op(operation) = get(called, called + 2) else { unreachable!() };
+        HistoryLine::Op(Operation { outcome: OpOutcome::Fail { reason: "frozen".into() }, ..operation })
+    }
+
+    #[test]
+    fn idle_time_is_not_an_outage() {
+        let once = [stable_views(), vec![refused(30_000), get(34_000, 34_010)]].concat();
+        assert_eq!(check(&run(once), 3 * SECOND + SECOND / 2), []);
+        let retries = (0..20).map(|attempt| refused(30_000 + attempt * 200)).chain([get(34_000, 34_010)]);
+        let retries = [stable_views(), retries.collect()].concat();
+        assert_eq!(check(&run(retries), 3 * SECOND + SECOND / 2).len(), 1);
+    }
+
+    fn fault(from: u64, to: u64) -> HistoryLine {
+        let [kind, detail, evidence] = ["pause", "", ""].map(str::to_owned);
+        let (at_ns, until_ns) = (from * SECOND, Some(to * SECOND));
+        HistoryLine::Fault(Fault { at_ns, until_ns, kind, nodes: vec![1], detail, evidence })
+    }
+
+    #[test]
+    fn fault_election_or_move_exempts_outage() {
+        let faulty = [stable_views(), vec![fault(19, 21)]].concat();
+        let mut elected = stable_views();
+        elected[21] = view(21, 2, "serving");
+        let mut moved = stable_views();
+        moved[21] = view(21, 1, "be_pulling");
+        for lines in [faulty, elected, moved] {
+            assert_eq!(check(&run(lines), SECOND), []);
+        }
+    }
+
+    #[test]
+    fn later_election_does_not_exempt_outage() {
+        let mut elected = stable_views();
+        for (second, line) in elected.iter_mut().enumerate().skip(30) {
+            *line = view(second as u64, 2, "serving");
+        }
+        assert_eq!(check(&run(elected), SECOND).len(), 1);
+    }
+
+    #[test]
+    fn move_of_other_shards_does_not_exempt_outage() {
+        let mut adopted = stable_views();
+        for line in adopted.iter_mut().skip(21) {
+            let HistoryLine::View(NodeView { replicas: Some(replicas), .. }) = line else { unreachable!() };
+            replicas[0].shards[0].config = 2;
+        }
+        assert_eq!(check(&run(adopted), SECOND).len(), 1);
+    }
+
+    #[test]
+    fn outage_time_before_fault_counts() {
+        let late = || run([stable_views(), vec![get(30_000, 38_000), fault(36, 37)]].concat());
+        assert_eq!(check(&late(), 5 * SECOND).len(), 1, "six seconds before it");
+        assert_eq!(check(&late(), 7 * SECOND), []);
+    }
+}

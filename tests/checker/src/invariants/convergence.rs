@@ -1,0 +1,161 @@
+//! I9: once healed, everything converges. What is still missing, in words.
+//!
+//! Everything: each node answers, each group has one leader that everybody follows, all replicas have applied the same,
+//! hold the same rows and know the same voters, every group has reached the newest configuration, and I7 holds.
+//!
+//! What it does not check: that a last write succeeds (the load does), and how long it took (whoever waits does).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::key_space;
+use crate::history::{NodeView, ReplicaView};
+
+/// What a cluster shall have become.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ExpectedState {
+    /// The number of the newest configuration.
+    pub config: u64,
+    /// The owner of each shard in it; 0: nobody.
+    pub owners: Vec<u64>,
+    /// The nodes that host each group, the controller (0) included; groups that are gone are not named.
+    pub groups: BTreeMap<u64, BTreeSet<u64>>,
+}
+
+/// What keeps the cluster from having converged; nothing: it has. One view of each node, taken at about one moment.
+pub fn unmet_conditions(views: &[NodeView], expected: &ExpectedState) -> Vec<String> {
+    let unresponsive = views.iter().filter(|view| view.replicas.is_none());
+    let mut problems: Vec<String> =
+        unresponsive.map(|view| format!("node {} does not answer", view.node)).collect();
+    problems.extend(stale_replicas(views, expected));
+    for (gid, nodes) in &expected.groups {
+        problems.extend(check_group(views, *gid, nodes, expected.config));
+    }
+    if problems.is_empty() {
+        problems = key_space::check(views, &expected.owners);
+    }
+    problems
+}
+
+fn group_name(gid: u64) -> String {
+    if gid == 0 { "the controller".to_owned() } else { format!("group {gid}") }
+}
+
+/// Replicas that should be gone.
+fn stale_replicas(views: &[NodeView], expected: &ExpectedState) -> Vec<String> {
+    let hosted = |node: u64, gid: u64| expected.groups.get(&gid).is_some_and(|nodes| nodes.contains(&node));
+    let all =
+        views.iter().flat_map(|view| view.replicas.iter().flatten().map(|replica| (view.node, replica.gid)));
+    let stale = all.filter(|(node, gid)| !hosted(*node, *gid));
+    stale.map(|(node, gid)| format!("node {node} still has a replica of {}", group_name(gid))).collect()
+}
+
+fn check_group(views: &[NodeView], gid: u64, nodes: &BTreeSet<u64>, config: u64) -> Vec<String> {
+    let name = group_name(gid);
+    let mut replicas: Vec<(u64, &ReplicaView)> = Vec::new();
+    let mut problems = Vec::new();
+    for node in nodes {
+        let on_node =
+            views.iter().filter(|view| view.node == *node).flat_map(|view| view.replicas.iter().flatten());
+        match on_node.filter(|replica| replica.gid == gid).max_by_key(|replica| replica.incarnation) {
+            None => problems.push(format!("{name} has no replica on node {node}")),
+            Some(replica) if replica.role == "stopped" || !replica.problem.is_empty() => {
+                problems.push(format!("{name} on node {node} is {}: {}", replica.role, replica.problem));
+            }
+            Some(replica) => replicas.push((*node, replica)),
+        }
+    }
+    let leaders: Vec<u64> =
+        replicas.iter().filter(|(_, replica)| replica.role == "leader").map(|(node, _)| *node).collect();
+    if leaders.len() != 1 {
+        problems.push(format!("{name} has {} leaders, on nodes {leaders:?}", leaders.len()));
+    }
+    if let Some((first, rest)) = replicas.split_first() {
+        problems.extend(rest.iter().filter_map(|other| compare_replicas(&name, *first, *other)));
+        problems.extend(check_config_is_newest(&name, *first, config));
+    }
+    problems
+}
+
+fn check_config_is_newest(name: &str, (node, replica): (u64, &ReplicaView), config: u64) -> Option<String> {
+    (replica.config != config)
+        .then(|| format!("{name} on node {node} is at config {}, the newest is {config}", replica.config))
+}
+
+fn compare_replicas(
+    name: &str,
+    (node, first): (u64, &ReplicaView),
+    (other_node, other): (u64, &ReplicaView),
+) -> Option<String> {
+    let voters = |replica: &ReplicaView| replica.voters.iter().copied().collect::<BTreeSet<u64>>();
+    let differ = |message: &str, first: String, other: String| {
+        Some(format!("{name}: {message} {first} on node {node}, {other} on node {other_node}"))
+    };
+    if first.term != other.term {
+        return differ("term", first.term.to_string(), other.term.to_string());
+    }
+    if first.applied != other.applied {
+        return differ("applied", first.applied.to_string(), other.applied.to_string());
+    }
+    if voters(first) != voters(other) {
+        return differ("voters", format!("{:?}", voters(first)), format!("{:?}", voters(other)));
+    }
+    if first.digest != other.digest {
+        return differ("digest", format!("{:x?}", first.digest), format!("{:x?}", other.digest));
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixture::{node_view, replica};
+    use super::*;
+
+    fn expected() -> ExpectedState {
+        ExpectedState { config: 3, owners: vec![1], groups: BTreeMap::from([(1, BTreeSet::from([1, 2]))]) }
+    }
+
+    fn follower() -> ReplicaView {
+        ReplicaView { member: 12, role: "follower".to_owned(), ..replica() }
+    }
+
+    fn problems(first: ReplicaView, second: ReplicaView) -> String {
+        unmet_conditions(&[node_view(1, vec![first]), node_view(2, vec![second])], &expected()).join("; ")
+    }
+
+    #[test]
+    fn quiescent_cluster_has_converged() {
+        assert_eq!(problems(replica(), follower()), "");
+    }
+
+    #[test]
+    fn each_unmet_condition_is_reported() {
+        assert!(problems(follower(), follower()).contains("group 1 has 0 leaders"));
+        assert!(
+            problems(replica(), ReplicaView { applied: 5, ..follower() })
+                .contains("applied 90 on node 1, 5 on node 2")
+        );
+        assert!(problems(replica(), ReplicaView { digest: Some(1), ..follower() }).contains("digest"));
+        assert!(problems(replica(), ReplicaView { voters: vec![11], ..follower() }).contains("voters"));
+        assert!(
+            problems(replica(), ReplicaView { problem: "disk full".into(), ..follower() })
+                .contains("disk full")
+        );
+        let late = |replica| ReplicaView { config: 2, ..replica };
+        assert!(problems(late(replica()), late(follower())).contains("is at config 2, the newest is 3"));
+        let empty = |replica| ReplicaView { shards: vec![], ..replica };
+        assert!(problems(empty(replica()), empty(follower())).contains("nobody serves shard 0"));
+        let down = NodeView { at_ns: 0, node: 2, replicas: None };
+        let alone = unmet_conditions(&[node_view(1, vec![replica()]), down], &expected()).join("; ");
+        assert!(
+            alone.contains("node 2 does not answer") && alone.contains("no replica on node 2"),
+            "{alone}"
+        );
+        let stale = ReplicaView { gid: 9, ..replica() };
+        let views = [node_view(1, vec![replica(), stale]), node_view(2, vec![follower()])];
+        assert!(
+            unmet_conditions(&views, &expected())
+                .join("; ")
+                .contains("node 1 still has a replica of group 9")
+        );
+    }
+}

@@ -1,0 +1,106 @@
+use super::*;
+
+fn op(key: &str, action: Action, at: (u64, u64), version: u64) -> Operation {
+    let reply = OpReply { done: true, version: Some(version), ..OpReply::default() };
+    Operation {
+        client: 1,
+        key: key.to_owned().into(),
+        action,
+        called_ns: at.0,
+        returned_ns: Some(at.1),
+        outcome: OpOutcome::Ok(reply),
+    }
+}
+
+fn put(key: &str, value: &str, at: (u64, u64), version: u64) -> Operation {
+    op(key, Action::Put { value: value.to_owned().into() }, at, version)
+}
+
+fn unknown(operation: Operation) -> Operation {
+    Operation { returned_ns: None, outcome: OpOutcome::Unknown { reason: String::new() }, ..operation }
+}
+
+/// One shard with two writes, asked for at 100 and done at 200.
+fn dump(rows: &[(&str, u64, &str)]) -> DumpContents {
+    let row = |(key, version, value): &(&str, u64, &str)| {
+        ((*key).to_owned().into(), (*version, (*value).to_owned().into()))
+    };
+    DumpContents {
+        migration: 1,
+        requested_ns: 100,
+        done_ns: 200,
+        shards: 1,
+        counters: BTreeMap::from([(0, 2)]),
+        rows: rows.iter().map(row).collect(),
+    }
+}
+
+fn violations(dump: &DumpContents, history: &[Operation]) -> String {
+    check(dump, history).into_iter().map(|violation| violation.message).collect()
+}
+
+fn history() -> Vec<Operation> {
+    vec![put("a", "one", (10, 20), 1), put("b", "two", (110, 120), 2), put("a", "three", (130, 140), 3)]
+}
+
+#[test]
+fn cut_between_two_writes_passes() {
+    let dump = dump(&[("a", 1, "one"), ("b", 2, "two")]);
+    assert_eq!(violations(&dump, &history()), "");
+    let deleted = [put("a", "one", (10, 20), 1), op("a", Action::Delete, (21, 22), 2)];
+    assert_eq!(violations(&self::dump(&[]), &deleted), "");
+    // What found nothing and left nothing was no write: it may see the shard of any moment.
+    let idle = Action::Swap { expected: Expected::Absent, new: None };
+    let idle = [history(), vec![op("z", idle, (210, 220), 2)]].concat();
+    assert_eq!(violations(&dump, &idle), "");
+}
+
+#[test]
+fn lost_write_stale_value_and_phantom_row_are_detected() {
+    assert!(violations(&dump(&[("b", 2, "two")]), &history()).contains("a is missing"));
+    assert!(violations(&dump(&[("a", 1, "one"), ("b", 2, "twenty")]), &history()).contains("not what"));
+    let history = [history(), vec![put("c", "x", (1, 2), 2)]].concat();
+    let stale = dump(&[("a", 1, "one"), ("b", 2, "two"), ("c", 1, "y")]);
+    assert!(violations(&stale, &history).contains("c is \"y\" of version 1"));
+    let phantom = dump(&[("a", 1, "one"), ("b", 2, "two"), ("c", 2, "x"), ("d", 1, "")]);
+    assert!(violations(&phantom, &history).contains("nobody has ever written it"));
+}
+
+#[test]
+fn newer_row_requires_write_with_unknown_outcome() {
+    let late = dump(&[("a", 2, "other"), ("b", 2, "two")]);
+    assert!(violations(&late, &history()).contains("a has version 2, which nobody has written"));
+    let history = [history(), vec![unknown(put("a", "other", (30, 31), 0))]].concat();
+    assert_eq!(violations(&late, &history), "");
+}
+
+#[test]
+fn cut_violating_real_time_order_is_detected() {
+    // What is not in it was over before something that is in it began.
+    let history = [put("a", "one", (110, 115), 3), put("b", "two", (120, 130), 2)];
+    let crossed = violations(&dump(&[("b", 2, "two")]), &history);
+    assert!(crossed.contains("is in it, and") && crossed.contains("is not"), "{crossed}");
+    let early = [put("a", "one", (10, 20), 3)];
+    assert!(violations(&dump(&[]), &early).contains("over before it was begun, is not in it"));
+    let late = [put("a", "one", (210, 220), 2)];
+    assert!(violations(&dump(&[("a", 2, "one")]), &late).contains("called after its end, is in it"));
+    let read = op("a", Action::Get, (10, 20), 3);
+    assert!(violations(&dump(&[]), &[read]).contains("over before it was begun"));
+}
+
+#[test]
+fn missing_shard_and_impossible_version_are_detected() {
+    let short = DumpContents { counters: BTreeMap::new(), ..dump(&[]) };
+    assert!(violations(&short, &[]).contains("shard 0 is not in it"));
+    let history = [unknown(put("a", "x", (1, 2), 0))];
+    assert!(violations(&dump(&[("a", 9, "x")]), &history).contains("its shard only 2 writes"));
+}
+
+#[test]
+fn dump_rows_convert_to_reads() {
+    let dump = dump(&[("a", 1, "one")]);
+    let reads = as_reads(&dump, &history(), 700);
+    assert_eq!(reads.iter().map(|read| read.client).collect::<Vec<_>>(), [700, 701]);
+    let versions: Vec<_> = reads.iter().filter_map(version_of).collect();
+    assert_eq!(versions, [(1, CountsAsWrite::No), (2, CountsAsWrite::No)]);
+}

@@ -1,0 +1,57 @@
+//! A group has at most one leader in a term (Raft, election safety).
+//!
+//! What it does not check: leaders that no view caught.
+
+use std::collections::BTreeMap;
+
+use super::{Invariant, running_replicas, violation};
+use crate::history::{NodeView, Violation};
+
+/// How many terms of a group are remembered.
+const TERMS_MAX: usize = 4096;
+
+/// Who led each group in each term.
+#[derive(Default)]
+pub struct ElectionSafety {
+    groups: BTreeMap<(u64, u64), BTreeMap<u64, u64>>,
+}
+
+impl Invariant for ElectionSafety {
+    fn observe(&mut self, view: &NodeView) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        for (member, replica) in running_replicas(view).filter(|(_, replica)| replica.role == "leader") {
+            let group = self.groups.entry((member.gid, member.incarnation)).or_default();
+            let leader = *group.entry(replica.term).or_insert(member.member);
+            if leader != member.member {
+                let message = format!("two leaders in term {}: member {leader}, and {member}", replica.term);
+                violations.push(violation("leaders", view, message));
+            }
+            if group.len() > TERMS_MAX {
+                group.pop_first();
+            }
+        }
+        violations
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixture::{replica, view, violation_messages};
+    use super::*;
+    use crate::history::ReplicaView;
+
+    #[test]
+    fn two_leaders_in_same_term_are_detected() {
+        let leads = |member, term| view(ReplicaView { member, term, ..replica() });
+        assert_eq!(
+            violation_messages(ElectionSafety::default(), &[leads(11, 3), leads(12, 4), leads(11, 3)]),
+            ""
+        );
+        assert!(
+            violation_messages(ElectionSafety::default(), &[leads(11, 3), leads(12, 3)])
+                .contains("two leaders in term 3")
+        );
+        let follows = view(ReplicaView { member: 12, term: 3, role: "follower".to_owned(), ..replica() });
+        assert_eq!(violation_messages(ElectionSafety::default(), &[leads(11, 3), follows]), "");
+    }
+}

@@ -1,0 +1,86 @@
+//! I6: replicas of a group at the same applied index hold the same rows.
+//!
+//! A replica's rows are a function of the log up to its applied index, so a digest belongs to an index for ever: also
+//! after a restart, and on a replica that came by a snapshot.
+//!
+//! What it does not check: views without a digest; indices of which more than [`INDICES_MAX`] newer ones have been seen.
+
+use std::collections::BTreeMap;
+
+use super::{Invariant, running_replicas, violation};
+use crate::history::{NodeView, Violation};
+
+/// How many indices of a group are remembered.
+const INDICES_MAX: usize = 4096;
+
+/// The digests of each group, by index.
+#[derive(Default)]
+pub struct ReplicaConsistency {
+    groups: BTreeMap<(u64, u64), BTreeMap<u64, ReportedDigest>>,
+}
+
+#[derive(Clone, Copy)]
+struct ReportedDigest {
+    digest: u64,
+    node: u64,
+}
+
+impl Invariant for ReplicaConsistency {
+    fn observe(&mut self, view: &NodeView) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        for (member, replica) in running_replicas(view) {
+            let Some(digest) = replica.digest else { continue };
+            let group = self.groups.entry((member.gid, member.incarnation)).or_default();
+            let first = *group.entry(replica.applied).or_insert(ReportedDigest { digest, node: view.node });
+            if first.digest != digest {
+                let message = format!(
+                    "rows differ at index {}: digest {:016x} on node {}, {digest:016x} on node {} ({member})",
+                    replica.applied, first.digest, first.node, view.node
+                );
+                violations.push(violation("replica-consistency", view, message));
+            }
+            if group.len() > INDICES_MAX {
+                group.pop_first();
+            }
+        }
+        violations
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixture::{node_view, replica, violation_messages};
+    use super::*;
+    use crate::history::ReplicaView;
+
+    fn on(node: u64, applied: u64, digest: u64) -> NodeView {
+        node_view(node, vec![ReplicaView { applied, digest: Some(digest), ..replica() }])
+    }
+
+    #[test]
+    fn digests_may_differ_across_indices() {
+        assert_eq!(
+            violation_messages(ReplicaConsistency::default(), &[on(1, 5, 50), on(2, 6, 60), on(3, 5, 50)]),
+            ""
+        );
+        let other_group =
+            node_view(2, vec![ReplicaView { incarnation: 2, applied: 5, digest: Some(1), ..replica() }]);
+        assert_eq!(violation_messages(ReplicaConsistency::default(), &[on(1, 5, 50), other_group]), "");
+    }
+
+    #[test]
+    fn diverged_replica_is_detected() {
+        let messages =
+            violation_messages(ReplicaConsistency::default(), &[on(1, 5, 50), on(2, 6, 60), on(3, 5, 51)]);
+        assert!(messages.contains("rows differ at index 5") && messages.contains("on node 3"), "{messages}");
+    }
+
+    #[test]
+    fn memory_is_bounded() {
+        let mut digests = ReplicaConsistency::default();
+        for applied in 0..2 * INDICES_MAX as u64 {
+            assert_eq!(digests.observe(&on(1, applied, applied)), []);
+        }
+        assert_eq!(digests.groups[&(1, 1)].len(), INDICES_MAX);
+    }
+}

@@ -1,0 +1,95 @@
+//! The lines of a record, sorted by what they are and by time.
+
+use flotilla_types::shard_of_key;
+
+use crate::history::{
+    ByteString, Event, Fault, HistoryLine, Message, NodeView, Operation, RunEnd, RunInfo, Violation,
+};
+
+/// A record, taken apart. Each list is in the order of time.
+#[derive(Default)]
+pub(crate) struct SortedHistory<'a> {
+    pub run: Option<&'a RunInfo>,
+    pub operations: Vec<&'a Operation>,
+    pub faults: Vec<&'a Fault>,
+    pub views: Vec<&'a NodeView>,
+    pub events: Vec<&'a Event>,
+    pub messages: Vec<&'a Message>,
+    pub violations: Vec<&'a Violation>,
+    pub end: Option<&'a RunEnd>,
+    /// The last stamp of all.
+    pub span_ns: u64,
+    /// How many shards the keys are spread over; none: the record does not say.
+    pub shards: Option<u32>,
+}
+
+impl<'a> SortedHistory<'a> {
+    pub(crate) fn new(lines: &'a [HistoryLine]) -> Self {
+        let mut history = Self::default();
+        for line in lines {
+            history.add(line);
+        }
+        history.operations.sort_by_key(|operation| operation.called_ns);
+        history.faults.sort_by_key(|fault| fault.at_ns);
+        history.views.sort_by_key(|view| view.at_ns);
+        history.events.sort_by_key(|event| event.at_ns);
+        history.messages.sort_by_key(|message| message.sent_ns);
+        history.violations.sort_by_key(|violation| violation.at_ns);
+        history.shards = history.shard_count();
+        history
+    }
+
+    fn add(&mut self, line: &'a HistoryLine) {
+        let last = match line {
+            HistoryLine::Run(run) => {
+                self.run = Some(run);
+                0
+            }
+            HistoryLine::Op(operation) => {
+                self.operations.push(operation);
+                operation.returned_ns.unwrap_or(operation.called_ns)
+            }
+            HistoryLine::Fault(fault) => {
+                self.faults.push(fault);
+                fault.until_ns.unwrap_or(fault.at_ns)
+            }
+            HistoryLine::View(view) => {
+                self.views.push(view);
+                view.at_ns
+            }
+            HistoryLine::Event(event) => {
+                self.events.push(event);
+                event.at_ns
+            }
+            HistoryLine::Message(message) => {
+                self.messages.push(message);
+                message.sent_ns
+            }
+            HistoryLine::Violation(violation) => {
+                self.violations.push(violation);
+                violation.at_ns
+            }
+            HistoryLine::End(end) => {
+                self.end = Some(end);
+                end.at_ns
+            }
+        };
+        self.span_ns = self.span_ns.max(last);
+    }
+
+    /// From the run's choices, or else from the greatest shard that any replica spoke of.
+    fn shard_count(&self) -> Option<u32> {
+        let configured = self.run.and_then(|run| run.params.get("shards")?.parse().ok());
+        let replicas = self.views.iter().filter_map(|view| view.replicas.as_ref()).flatten();
+        let observed =
+            replicas.flat_map(|replica| &replica.shards).map(|shard| shard.shard.saturating_add(1));
+        configured
+            .or_else(|| observed.max())
+            .filter(|shards| (1..=flotilla_types::slot::SLOTS).contains(shards))
+    }
+
+    /// The shard of a key; 0 where the number of shards is not known.
+    pub(crate) fn shard_of(&self, key: &ByteString) -> u32 {
+        self.shards.map_or(0, |shards| shard_of_key(key.bytes(), shards).0)
+    }
+}

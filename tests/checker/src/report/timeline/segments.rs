@@ -1,0 +1,97 @@
+//! A value that changes over time, as segments in which it was the same.
+
+use serde::Serialize;
+
+use crate::report::time::ms;
+
+/// So many segments a chart may have.
+const CHART_SEGMENTS_MAX: usize = 12_000;
+/// More segments than these in one lane would be narrower than a pixel.
+const TRACK_SEGMENTS_MAX: usize = 1_500;
+
+/// How many segments each of so many lanes may have: the shortest of a lane are left out, and counted.
+pub(super) struct SegmentLimit {
+    per_track: usize,
+    /// How many were left out.
+    pub omitted: usize,
+}
+
+impl SegmentLimit {
+    pub(super) fn new(tracks: usize) -> Self {
+        Self { per_track: (CHART_SEGMENTS_MAX / tracks.max(1)).clamp(20, TRACK_SEGMENTS_MAX), omitted: 0 }
+    }
+}
+
+/// From when to when (in milliseconds), and what was so.
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub(super) struct Segment<T>(pub f64, pub f64, pub T);
+
+/// Segments being collected.
+pub(super) struct Segments<T> {
+    done: Vec<(u64, u64, T)>,
+    open: Option<(u64, T)>,
+}
+
+impl<T> Default for Segments<T> {
+    fn default() -> Self {
+        Self { done: Vec::new(), open: None }
+    }
+}
+
+impl<T: PartialEq> Segments<T> {
+    /// From `at` on it is `value`; none: nothing is known or true.
+    pub(super) fn set(&mut self, at: u64, value: Option<T>) {
+        if self.open.as_ref().map(|(_, open)| open) == value.as_ref() {
+            return;
+        }
+        if let Some((from, old)) = self.open.take().filter(|(from, _)| *from < at) {
+            self.done.push((from, at, old));
+        }
+        self.open = value.map(|value| (at, value));
+    }
+
+    /// The segments of a run that ended at `end`.
+    pub(super) fn finish(mut self, end: u64, limit: &mut SegmentLimit) -> Vec<Segment<T>> {
+        self.set(end, None);
+        let mut shortest = 0;
+        let total = self.done.len();
+        if total > limit.per_track {
+            let mut lengths: Vec<u64> = self.done.iter().map(|(from, to, _)| to - from).collect();
+            lengths.sort_unstable();
+            shortest = lengths[total - limit.per_track];
+        }
+        let long = self.done.into_iter().filter(|(from, to, _)| to - from >= shortest);
+        let kept: Vec<_> =
+            long.take(limit.per_track).map(|(from, to, value)| Segment(ms(from), ms(to), value)).collect();
+        limit.omitted += total - kept.len();
+        kept
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_values_make_one_segment() {
+        let mut track = Segments::default();
+        for (at, value) in
+            [(0, Some("a")), (1_000, Some("a")), (2_000, Some("b")), (3_000, None), (5_000, Some("b"))]
+        {
+            track.set(at, value);
+        }
+        let expected = [Segment(0.0, 0.002, "a"), Segment(0.002, 0.003, "b"), Segment(0.005, 0.009, "b")];
+        let mut limit = SegmentLimit::new(1);
+        assert_eq!(track.finish(9_000, &mut limit), expected);
+        assert_eq!(limit.omitted, 0);
+    }
+
+    #[test]
+    fn segment_count_is_bounded() {
+        let mut track = Segments::default();
+        (0..100_000).for_each(|at| track.set(at * 1_000, Some(at)));
+        let mut limit = SegmentLimit::new(100);
+        assert_eq!(track.finish(100_000_000, &mut limit).len(), 120);
+        assert_eq!(limit.omitted, 99_880);
+    }
+}

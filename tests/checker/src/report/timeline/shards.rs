@@ -1,0 +1,129 @@
+//! A lane for each shard: which group has it and in which phase, and which group is pulling it.
+//!
+//! A group's word is that of its replica which has applied most: a replica that lags behind changes nothing here. Two
+//! groups are sampled at different moments, so while a shard changes hands both may seem to have it: the one that has
+//! it at the greater configuration is drawn.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::segments::{Segment, SegmentLimit, Segments};
+use crate::history::{ReplicaView, ShardView};
+use crate::report::sorted_history::SortedHistory;
+
+/// Phases in which a group has the shard's rows and answers for it.
+const OWNING_PHASES: [&str; 4] = ["serving", "be_pulling", "sealed", "gcing"];
+
+/// One shard.
+#[derive(Serialize)]
+pub(super) struct ShardTrack {
+    shard: u32,
+    /// Who has it.
+    owner: Vec<Segment<Owner>>,
+    /// Who is getting it.
+    pulling: Vec<Segment<u64>>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize)]
+struct Owner {
+    gid: u64,
+    phase: String,
+    config: u64,
+}
+
+#[derive(Default)]
+struct TrackBuilder {
+    owner: Segments<Owner>,
+    pulling: Segments<u64>,
+    /// By group.
+    by_group: BTreeMap<u64, ShardView>,
+}
+
+impl TrackBuilder {
+    fn update(&mut self, at: u64) {
+        let owning = self.by_group.iter().filter(|(_, shard)| OWNING_PHASES.contains(&&shard.phase[..]));
+        let owner = owning.max_by_key(|(_, shard)| (shard.config, shard.phase != "sealed"));
+        let owner =
+            owner.map(|(gid, shard)| Owner { gid: *gid, phase: shard.phase.clone(), config: shard.config });
+        self.owner.set(at, owner);
+        let pulling = self.by_group.iter().find(|(_, shard)| shard.phase == "pulling");
+        self.pulling.set(at, pulling.map(|(gid, _)| *gid));
+    }
+}
+
+impl ShardTrack {
+    /// When it was first seen with another group, and with which.
+    pub(super) fn owner_changes(&self) -> impl Iterator<Item = (f64, u32, u64)> {
+        let pairs = self.owner.windows(2).filter(|pair| pair[0].2.gid != pair[1].2.gid);
+        pairs.map(|pair| (pair[1].0, self.shard, pair[1].2.gid))
+    }
+}
+
+/// The lanes of all shards that are known or that any replica spoke of.
+pub(super) fn tracks(history: &SortedHistory<'_>) -> (Vec<ShardTrack>, usize) {
+    let mut shards: BTreeMap<u32, TrackBuilder> = BTreeMap::new();
+    let mut newest: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
+    for view in &history.views {
+        for replica in view.replicas.iter().flatten().filter(|replica| replica.gid != 0) {
+            let now = (replica.incarnation, replica.applied);
+            let newest = newest.entry(replica.gid).or_default();
+            if now >= *newest && replica.role != "starting" {
+                *newest = now;
+                observe(&mut shards, view.at_ns, replica);
+            }
+        }
+    }
+    let mut limit = SegmentLimit::new(shards.len());
+    let track = |(shard, track): (u32, TrackBuilder)| ShardTrack {
+        shard,
+        owner: track.owner.finish(history.span_ns, &mut limit),
+        pulling: track.pulling.finish(history.span_ns, &mut limit),
+    };
+    let tracks = shards.into_iter().map(track).collect();
+    (tracks, limit.omitted)
+}
+
+fn observe(shards: &mut BTreeMap<u32, TrackBuilder>, at: u64, replica: &ReplicaView) {
+    for track in shards.values_mut() {
+        track.by_group.remove(&replica.gid);
+    }
+    for shard in &replica.shards {
+        shards.entry(shard.shard).or_default().by_group.insert(replica.gid, shard.clone());
+    }
+    shards.values_mut().for_each(|track| track.update(at));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::{HistoryLine, NodeView};
+
+    fn view(at_ns: u64, gid: u64, applied: u64, phase: &str, config: u64) -> HistoryLine {
+        let shard = ShardView { phase: phase.into(), config, ..ShardView::default() };
+        let shards = if phase.is_empty() { vec![] } else { vec![shard] };
+        let replica = ReplicaView { gid, applied, shards, ..ReplicaView::default() };
+        HistoryLine::View(NodeView { at_ns, node: 1, replicas: Some(vec![replica]) })
+    }
+
+    #[test]
+    fn move_is_shown_and_lagging_replica_ignored() {
+        let lines = [
+            view(0, 1, 10, "serving", 1),
+            view(1_000, 2, 5, "pulling", 2),
+            view(2_000, 1, 12, "sealed", 2),
+            view(2_500, 1, 11, "serving", 1),
+            view(3_000, 2, 9, "gcing", 2),
+            view(4_000, 1, 14, "absent", 3),
+            view(5_000, 2, 10, "serving", 2),
+        ];
+        let (tracks, _) = tracks(&SortedHistory::new(&lines));
+        let summarize = |s: &Segment<Owner>| (s.0, s.2.gid, s.2.phase.clone());
+        let expected = [(0.0, 1, "serving"), (0.002, 1, "sealed"), (0.003, 2, "gcing")];
+        assert_eq!(
+            tracks[0].owner.iter().map(summarize).collect::<Vec<_>>(),
+            expected.map(|(at, gid, phase)| (at, gid, phase.to_owned()))
+        );
+        assert_eq!(tracks[0].pulling, [Segment(0.001, 0.003, 2)]);
+    }
+}

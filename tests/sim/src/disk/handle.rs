@@ -1,0 +1,366 @@
+//! An incarnation's way to the image: every call checks the fence and the faults, and leaves its mark on the hash.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use flotilla_raft_store::{DirEntry, File, FileLock, FileSystem, OpenMode};
+use parking_lot::{Mutex, MutexGuard};
+
+use super::database::Checkpoint;
+use super::image::{DiskImage, Entry, Inode};
+use super::incarnation::IncarnationDir;
+use super::{DiskFaults, DiskStats};
+use flotilla_env::Rng;
+use flotilla_env::rng::mix;
+
+/// How often a stalled write looks whether the stall is over.
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How many removals of directories there are between two clean-ups of what nobody can name any more, ...
+const GC_AFTER_REMOVALS: u64 = 64;
+/// ... and how much removed files may take until there is one. A log with large entries writes a table of them all again and again.
+const GC_AFTER_REMOVED_BYTES: usize = 16 * 1024 * 1024;
+
+/// A disk's state, shared by all its incarnations.
+pub struct DiskState {
+    pub image: DiskImage,
+    /// On RocksDB the files are there, and the image is empty.
+    pub rocks_dir: Option<Arc<IncarnationDir>>,
+    pub rng: Rng,
+    pub faults: DiskFaults,
+    pub incarnation: u64,
+    pub operations_left: Option<u64>,
+    pub counts: DiskStats,
+    /// The last change, if it was the end of a checkpoint.
+    pub checkpoint: Option<Checkpoint>,
+    removals: u64,
+    removed_bytes: usize,
+    locks: BTreeMap<PathBuf, Weak<()>>,
+}
+
+impl DiskState {
+    pub fn new(rng: Rng) -> Self {
+        Self {
+            image: DiskImage::default(),
+            rocks_dir: None,
+            rng,
+            faults: DiskFaults::default(),
+            incarnation: 0,
+            operations_left: None,
+            counts: DiskStats::default(),
+            checkpoint: None,
+            removals: 0,
+            removed_bytes: 0,
+            locks: BTreeMap::new(),
+        }
+    }
+
+    /// Shuts out the present incarnation.
+    pub fn fence(&mut self) {
+        self.incarnation += 1;
+        self.operations_left = None;
+        self.checkpoint = None;
+        self.locks.clear();
+        // Closing, RocksDB writes down what only the process held: the next life must not find it.
+        if let Some(rocks_dir) = self.rocks_dir.as_mut().filter(|rocks_dir| Arc::strong_count(rocks_dir) > 1)
+        {
+            *rocks_dir = rocks_dir.successor();
+        }
+    }
+
+    /// Everything is gone.
+    pub fn wipe(&mut self) {
+        self.fence();
+        self.image = DiskImage::default();
+        self.rocks_dir = self.rocks_dir.take().map(|_| IncarnationDir::empty());
+    }
+
+    fn update_hash(&mut self, operation: &str, number: u64) {
+        let operation_hash = u64::from(crc32c::crc32c(operation.as_bytes()));
+        self.counts.hash = mix(self.counts.hash ^ operation_hash ^ number.rotate_left(32));
+    }
+
+    fn maybe_fail(&mut self, permille: u64, operation: &str, path: &Path) -> io::Result<()> {
+        let is_targeted = self.faults.only_kind.is_none_or(|target| target.matches(path));
+        match is_targeted && self.rng.permille(permille) {
+            true => {
+                self.counts.errors += 1;
+                Err(io::Error::other(format!("{operation}: input/output error (injected)")))
+            }
+            false => Ok(()),
+        }
+    }
+
+    pub fn maybe_fail_sync(&mut self, operation: &str, path: &Path) -> io::Result<()> {
+        let permille = self.faults.sync_errors_permille;
+        self.maybe_fail(permille, operation, path)
+    }
+
+    pub fn maybe_fail_write(&mut self, operation: &str, path: &Path) -> io::Result<()> {
+        if self.faults.full {
+            self.counts.errors += 1;
+            return Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                format!("{operation}: no space left (injected)"),
+            ));
+        }
+        let permille = self.faults.write_errors_permille;
+        self.maybe_fail(permille, operation, path)
+    }
+}
+
+/// An incarnation's handle.
+#[derive(Clone)]
+pub struct DiskHandle {
+    pub(super) state: Arc<Mutex<DiskState>>,
+    pub(super) incarnation: u64,
+}
+
+fn fenced_error() -> io::Error {
+    io::Error::new(io::ErrorKind::BrokenPipe, "the disk is gone: this node has crashed")
+}
+
+impl DiskHandle {
+    /// The state, for one call of this incarnation.
+    pub(super) fn lock_for_read(&self) -> io::Result<MutexGuard<'_, DiskState>> {
+        let state = self.state.lock();
+        if state.incarnation == self.incarnation && state.operations_left != Some(0) {
+            return Ok(state);
+        }
+        Err(fenced_error())
+    }
+
+    /// The same for a call that changes something: a point where a crash may fall.
+    pub(super) fn lock_for_write(
+        &self,
+        operation: &str,
+        number: u64,
+    ) -> io::Result<MutexGuard<'_, DiskState>> {
+        let mut state = self.lock_for_read()?;
+        state.operations_left = state.operations_left.map(|left| left - 1);
+        state.checkpoint = None;
+        state.update_hash(operation, number);
+        Ok(state)
+    }
+
+    /// Waits as long as a log write must.
+    pub async fn ready(self) {
+        loop {
+            let (wait, stalled) = self.next_delay();
+            if !wait.is_zero() {
+                tokio::time::sleep(wait).await;
+            }
+            if !stalled {
+                return;
+            }
+            tokio::time::sleep(STALL_POLL_INTERVAL).await;
+        }
+    }
+
+    /// How long a log write waits, and whether it must look again after that.
+    fn next_delay(&self) -> (Duration, bool) {
+        match self.lock_for_read() {
+            Ok(mut state) => {
+                state.counts.stalls += u64::from(state.faults.stalled);
+                let (low, high) = state.faults.sync_ms;
+                (state.rng.millis(low, high.max(low)), state.faults.stalled)
+            }
+            // Whoever is fenced learns it from the write.
+            Err(_) => (Duration::ZERO, false),
+        }
+    }
+
+    /// Whether something happens that has one chance in `odds`.
+    pub fn one_in(&self, odds: u64) -> bool {
+        self.state.lock().rng.below(odds) == 0
+    }
+
+    /// Creates a file that must not be there, with these bytes, synced. Its name is not.
+    pub fn write_new(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let file = self.open(path, OpenMode::CreateNew)?;
+        file.write_all_at(bytes, 0)?;
+        file.sync()
+    }
+}
+
+impl FileSystem for DiskHandle {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
+        let inode = match mode {
+            OpenMode::Read | OpenMode::Update => self.lock_for_read()?.image.find_file(path)?,
+            OpenMode::Create | OpenMode::CreateNew | OpenMode::CreatePrivate => {
+                let mut state = self.lock_for_write("create", 0)?;
+                state.maybe_fail_write("create", path)?;
+                match state.image.find_file(path) {
+                    Ok(inode) if mode != OpenMode::CreateNew => {
+                        state.image.set_len(inode, 0)?;
+                        inode
+                    }
+                    _ => state.image.create_file(path)?,
+                }
+            }
+        };
+        let (disk, path) = (self.clone(), path.to_owned());
+        Ok(Box::new(FileHandle { disk, path, inode, writable: mode != OpenMode::Read }))
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let state = self.lock_for_read()?;
+        let inode = state.image.find_file(path)?;
+        Ok(state.image.bytes(inode).to_vec())
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
+        let state = self.lock_for_read()?;
+        let names = state.image.names(state.image.find_dir(dir)?).into_iter();
+        let entries = names.map(|(name, entry)| match entry {
+            Entry::File(file) => {
+                DirEntry { name, is_dir: false, bytes: state.image.bytes(file).len() as u64 }
+            }
+            Entry::Dir(_) => DirEntry { name, is_dir: true, bytes: 0 },
+        });
+        Ok(entries.collect())
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        self.lock_for_read().is_ok_and(|state| state.image.find_file(path).is_ok())
+    }
+
+    fn is_dir(&self, path: &Path) -> bool {
+        self.lock_for_read().is_ok_and(|state| state.image.find_dir(path).is_ok())
+    }
+
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.lock_for_write("create_dir", 0)?;
+        state.maybe_fail_write("create a directory", path)?;
+        state.image.create_dir(path)
+    }
+
+    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.lock_for_write("create_dir", 0)?;
+        if state.image.find_dir(path).is_ok() {
+            return Ok(());
+        }
+        state.maybe_fail_write("create a directory", path)?;
+        state.image.create_dir_all(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.lock_for_write("rename", 0)?.image.rename(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.lock_for_write("remove_file", 0)?;
+        let file = state.image.find_file(path)?;
+        state.removed_bytes += state.image.bytes(file).len();
+        state.image.remove_file(path)?;
+        if state.removed_bytes > GC_AFTER_REMOVED_BYTES {
+            state.removed_bytes = 0;
+            state.image.collect_garbage();
+        }
+        Ok(())
+    }
+
+    fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.lock_for_write("remove_dir", 0)?;
+        state.image.remove_dir_all(path)?;
+        state.removals += 1;
+        if state.removals.is_multiple_of(GC_AFTER_REMOVALS) {
+            state.image.collect_garbage();
+        }
+        Ok(())
+    }
+
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut state = self.lock_for_write("link", 0)?;
+        state.maybe_fail_write("link", to)?;
+        state.image.link(from, to)
+    }
+
+    fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let bytes = self.read(from)?;
+        self.open(to, OpenMode::Create)?.write_all_at(&bytes, 0)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        let mut state = self.lock_for_write("sync_dir", 0)?;
+        let inode = state.image.find_dir(dir)?;
+        state.maybe_fail_sync("sync a directory", dir)?;
+        if !state.faults.fake_fsync {
+            state.image.sync_dir(inode);
+        }
+        state.counts.syncs += 1;
+        Ok(())
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
+        if !self.is_file(path) {
+            drop(self.open(path, OpenMode::Create)?);
+        }
+        let mut state = self.lock_for_read()?;
+        if state.locks.get(path).is_some_and(|held| held.strong_count() > 0) {
+            return Ok(None);
+        }
+        let held = Arc::new(());
+        state.locks.insert(path.to_owned(), Arc::downgrade(&held));
+        Ok(Some(Box::new(held)))
+    }
+}
+
+/// An open file.
+struct FileHandle {
+    disk: DiskHandle,
+    path: PathBuf,
+    inode: Inode,
+    writable: bool,
+}
+
+impl FileHandle {
+    fn lock_for_write(&self, operation: &str, number: u64) -> io::Result<MutexGuard<'_, DiskState>> {
+        if !self.writable {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the file is open for reading"));
+        }
+        let mut state = self.disk.lock_for_write(operation, number)?;
+        state.maybe_fail_write("write", &self.path)?;
+        Ok(state)
+    }
+}
+
+impl File for FileHandle {
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let state = self.disk.lock_for_read()?;
+        let bytes = state.image.bytes(self.inode);
+        let start = usize::try_from(offset).unwrap_or(usize::MAX).min(bytes.len());
+        let short = || io::Error::new(io::ErrorKind::UnexpectedEof, "the file ends before");
+        buffer.copy_from_slice(bytes[start..].get(..buffer.len()).ok_or_else(short)?);
+        Ok(())
+    }
+
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let mut state = self.lock_for_write("write", u64::from(crc32c::crc32c(bytes)) ^ offset)?;
+        state.image.write(self.inode, offset, bytes)
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.lock_for_write("set_len", bytes)?.image.set_len(self.inode, bytes)
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.disk.lock_for_read()?.image.bytes(self.inode).len() as u64)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        let mut state = self.disk.lock_for_write("sync", 0)?;
+        if let Err(error) = state.maybe_fail_sync("sync", &self.path) {
+            state.image.drop_unsynced(self.inode);
+            return Err(error);
+        }
+        if !state.faults.fake_fsync {
+            state.image.sync_file(self.inode);
+        }
+        state.counts.syncs += 1;
+        Ok(())
+    }
+}

@@ -1,0 +1,92 @@
+//! A machine's way into the network: production's `Network`, one for each life of a machine.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use flotilla_env::net::{ConnectionClass, GrpcService, Listener, Network, NetworkError, ObjectStoreService};
+use flotilla_env::process::Process;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tower::util::BoxCloneSyncService;
+
+use super::HostId;
+use super::call::Caller;
+use super::state::{Server, SimNet};
+
+/// One life of a machine, as the network sees it.
+pub struct HostNetwork {
+    net: Arc<SimNet>,
+    host: HostId,
+    alive: CancellationToken,
+    stores: Option<ObjectStoreService>,
+}
+
+impl HostNetwork {
+    /// A machine's port; when `alive` is cancelled it does nothing any more.
+    pub fn new(net: Arc<SimNet>, host: HostId, alive: CancellationToken) -> Self {
+        Self { net, host, alive, stores: None }
+    }
+
+    /// The same, with this as the way to object stores.
+    pub fn with_stores(self, stores: ObjectStoreService) -> Self {
+        Self { stores: Some(stores), ..self }
+    }
+}
+
+#[async_trait]
+impl Network for HostNetwork {
+    fn connect(&self, address: &str, _class: ConnectionClass) -> Result<GrpcService, NetworkError> {
+        let caller = Caller {
+            net: self.net.clone(),
+            host: self.host,
+            alive: self.alive.clone(),
+            address: address.into(),
+        };
+        let service = tower::service_fn(move |request| caller.clone().call(request));
+        Ok(BoxCloneSyncService::new(service))
+    }
+
+    async fn listen(&self, address: SocketAddr) -> Result<Box<dyn Listener>, NetworkError> {
+        if self.net.is_address_in_use(&address.to_string()) || self.alive.is_cancelled() {
+            let source = std::io::Error::from(std::io::ErrorKind::AddrInUse);
+            return Err(NetworkError::Listen { address, source });
+        }
+        let (net, host, alive) = (self.net.clone(), self.host, self.alive.clone());
+        Ok(Box::new(SimListener { net, host, alive, address }))
+    }
+
+    fn object_store_service(&self) -> Option<ObjectStoreService> {
+        self.stores.clone()
+    }
+}
+
+struct SimListener {
+    net: Arc<SimNet>,
+    host: HostId,
+    alive: CancellationToken,
+    address: SocketAddr,
+}
+
+#[async_trait]
+impl Listener for SimListener {
+    fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    async fn serve(self: Box<Self>, routes: Routes, stop: CancellationToken) -> Result<(), NetworkError> {
+        let address = self.address.to_string();
+        let (host, alive) = (self.host, self.alive.clone());
+        let server = Server { host, routes: routes.prepare(), process: Process::current(), alive };
+        if self.alive.is_cancelled() || !self.net.listen(address.clone(), server) {
+            let source = std::io::Error::from(std::io::ErrorKind::AddrInUse);
+            return Err(NetworkError::Listen { address: self.address, source });
+        }
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = self.alive.cancelled() => {}
+        }
+        self.net.close(&address, &self.alive);
+        Ok(())
+    }
+}

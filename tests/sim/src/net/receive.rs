@@ -1,0 +1,95 @@
+//! What arrives: whole replies of unary calls, and the frames of streams.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_env::net::CallError;
+use futures::stream;
+use http::{HeaderMap, Response};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::DropGuard;
+use tonic::body::Body;
+
+use super::call::{Connection, reset_error};
+
+/// A frame on its way.
+pub(super) struct InFlightFrame {
+    pub deliver_at: Instant,
+    pub sent_ns: u64,
+    pub frame: Frame<Bytes>,
+}
+
+/// A whole reply.
+pub(super) struct BufferedResponse {
+    parts: http::response::Parts,
+    data: Bytes,
+    trailers: Option<HeaderMap>,
+}
+
+impl BufferedResponse {
+    /// Everything of a response; none if it broke off.
+    pub async fn collect(response: Response<Body>) -> Option<Self> {
+        let (parts, body) = response.into_parts();
+        let collected = body.collect().await.ok()?;
+        let trailers = collected.trailers().cloned();
+        Some(Self { parts, data: collected.to_bytes(), trailers })
+    }
+
+    /// The message in it.
+    pub fn data(&self) -> &[u8] {
+        &self.data
+    }
+
+    /// The response, as it was.
+    pub fn into_response(self) -> Response<Body> {
+        let data = (!self.data.is_empty()).then(|| Frame::data(self.data));
+        let frames = data.into_iter().chain(self.trailers.map(Frame::trailers));
+        let frames = frames.map(Ok::<_, CallError>).collect::<Vec<_>>();
+        Response::from_parts(self.parts, Body::new(StreamBody::new(stream::iter(frames))))
+    }
+}
+
+/// The receiving end of one direction of a stream.
+pub(super) struct FrameReceiver {
+    pub conn: Arc<Connection>,
+    pub frames: mpsc::Receiver<InFlightFrame>,
+    pub to_server: bool,
+    /// Breaks the call when its reader has gone.
+    pub guard: Option<DropGuard>,
+}
+
+impl FrameReceiver {
+    /// The frames as a body, each at its time.
+    pub fn into_body(self) -> Body {
+        let frames = stream::unfold(Some(self), |receiver| async move {
+            let mut receiver = receiver?;
+            match receiver.next().await {
+                None => None,
+                Some(Ok(frame)) => Some((Ok(frame), Some(receiver))),
+                Some(Err(error)) => Some((Err(error), None)),
+            }
+        });
+        Body::new(StreamBody::new(frames))
+    }
+
+    async fn next(&mut self) -> Option<Result<Frame<Bytes>, CallError>> {
+        let Self { conn, frames, to_server, .. } = self;
+        let delivery = async {
+            let arrival = frames.recv().await?;
+            sleep_until(arrival.deliver_at).await;
+            conn.wait_unblocked(*to_server).await;
+            Some(arrival)
+        };
+        let arrival = tokio::select! {
+            biased;
+            () = conn.broken.cancelled() => return Some(Err(reset_error())),
+            arrival = delivery => arrival?,
+        };
+        let data = arrival.frame.data_ref().map_or(&[][..], |data| &data[..]);
+        self.conn.record_arrival(self.to_server, arrival.sent_ns, data);
+        Some(Ok(arrival.frame))
+    }
+}

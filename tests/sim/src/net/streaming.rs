@@ -1,0 +1,112 @@
+//! Streams: both directions of one call, frame by frame.
+
+use std::sync::Arc;
+
+use flotilla_env::net::CallError;
+use flotilla_env::process::Process;
+use http::{Request, Response};
+use http_body_util::BodyExt as _;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep};
+use tonic::body::Body;
+use tower::ServiceExt as _;
+
+use super::call::{Connection, reset_error};
+use super::receive::{FrameReceiver, InFlightFrame};
+use super::state::Server;
+
+/// Frames under way in one direction: what the windows of HTTP/2 would hold.
+const IN_FLIGHT_FRAMES_MAX: usize = 32;
+
+/// Opens a stream: the request's frames travel to the server, the response's frames back.
+pub(super) async fn stream(
+    conn: Arc<Connection>,
+    server: Server,
+    request: Request<Body>,
+) -> Result<Response<Body>, CallError> {
+    // Whatever ends first, the call or its reader, ends the other.
+    let guard = conn.broken.clone().drop_guard();
+    let sent_ns = conn.net.trace.now_ns();
+    sleep(conn.latency(true)).await;
+    conn.wait_deliverable(true).await?;
+    conn.record_arrival(true, sent_ns, b"open");
+    let (parts, body) = request.into_parts();
+    let request = Request::from_parts(parts, spawn_pump(&conn, body, true).into_body());
+    let (response_tx, response_rx) = oneshot::channel();
+    server.process.spawn(serve_stream(conn.clone(), server, request, response_tx));
+    let response_rx = tokio::select! {
+        biased;
+        () = conn.broken.cancelled() => return Err(reset_error()),
+        response_rx = response_rx => response_rx,
+    };
+    let Ok(response) = response_rx else {
+        conn.broken.cancelled().await;
+        return Err(reset_error());
+    };
+    sleep(conn.latency(false)).await;
+    conn.wait_deliverable(false).await?;
+    let (parts, mut receiver) = response;
+    receiver.guard = Some(guard);
+    Ok(Response::from_parts(parts, receiver.into_body()))
+}
+
+type ResponseHead = (http::response::Parts, FrameReceiver);
+
+/// The server's side: lives as long as the server and the call do.
+async fn serve_stream(
+    conn: Arc<Connection>,
+    server: Server,
+    request: Request<Body>,
+    response_tx: oneshot::Sender<ResponseHead>,
+) {
+    let Server { routes, alive, .. } = server;
+    let serving = async {
+        let Ok(response) = routes.oneshot(request).await;
+        let (parts, body) = response.into_parts();
+        let (sender, frames) = mpsc::channel(IN_FLIGHT_FRAMES_MAX);
+        let receiver = FrameReceiver { conn: conn.clone(), frames, to_server: false, guard: None };
+        if response_tx.send((parts, receiver)).is_ok() {
+            pump(&conn, body, &sender, false).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = alive.cancelled() => {}
+        () = conn.broken.cancelled() => {}
+        () = serving => {}
+    }
+}
+
+/// Starts to carry a body; gives its far end.
+fn spawn_pump(conn: &Arc<Connection>, body: Body, to_server: bool) -> FrameReceiver {
+    let (sender, frames) = mpsc::channel(IN_FLIGHT_FRAMES_MAX);
+    let pump_conn = conn.clone();
+    // What it carries is made by whoever sends it, frame by frame.
+    Process::current().spawn(async move {
+        tokio::select! {
+            biased;
+            () = pump_conn.broken.cancelled() => {}
+            () = pump(&pump_conn, body, &sender, to_server) => {}
+        }
+    });
+    FrameReceiver { conn: conn.clone(), frames, to_server, guard: None }
+}
+
+/// Carries frames until the body ends, its reader goes, or the connection is reset.
+async fn pump(conn: &Arc<Connection>, mut body: Body, to: &mpsc::Sender<InFlightFrame>, to_server: bool) {
+    let mut deliver_at = Instant::now();
+    while let Some(frame) = body.frame().await {
+        let Ok(frame) = frame else {
+            return conn.broken.cancel();
+        };
+        if conn.net.should_reset() {
+            conn.net.count("reset");
+            return conn.broken.cancel();
+        }
+        deliver_at = deliver_at.max(Instant::now() + conn.latency(to_server));
+        let arrival = InFlightFrame { deliver_at, sent_ns: conn.net.trace.now_ns(), frame };
+        if to.send(arrival).await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Writes that clients know to be done, kept so that somebody else can send them once more (F23): a stream loses and doubles nothing.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::{Buf as _, Bytes};
+use flotilla_proto::kv_v1::{Code, CommandRequest, CommandStreamRequest, CommandStreamResponse};
+use flotilla_types::Wire as _;
+use parking_lot::Mutex;
+
+use flotilla_env::Rng;
+
+/// How many are kept: the last ones, of some seconds.
+const ACKED_MAX: usize = 300;
+/// How many may wait for their answers. Those of calls that broke wait in vain.
+const PENDING_MAX: usize = 3_000;
+
+/// What clients wrote.
+#[derive(Default)]
+pub struct WriteCapture(Mutex<Option<CaptureState>>);
+
+#[derive(Default)]
+struct CaptureState {
+    /// By call and tag.
+    pending: BTreeMap<(u64, u64), CommandRequest>,
+    acked: VecDeque<CommandRequest>,
+}
+
+impl WriteCapture {
+    /// From now on they are kept.
+    pub fn enable(&self) {
+        *self.0.lock() = Some(CaptureState::default());
+    }
+
+    /// One of them; none: nothing is left.
+    pub fn take_random(&self, rng: &Rng) -> Option<CommandRequest> {
+        let mut state = self.0.lock();
+        let acked = &mut state.as_mut()?.acked;
+        let last = (acked.len() as u64).checked_sub(1)?;
+        acked.remove(usize::try_from(rng.range(0, last)).ok()?)
+    }
+
+    /// A frame of a stream of operations arrived.
+    pub(super) fn on_frame(&self, call: u64, to_server: bool, frame: &[u8]) {
+        let mut state = self.0.lock();
+        let Some(state) = state.as_mut() else { return };
+        for message in split_messages(frame) {
+            match to_server {
+                true => state.on_request(call, message),
+                false => state.on_response(call, message),
+            }
+        }
+    }
+}
+
+impl CaptureState {
+    fn on_request(&mut self, call: u64, message: Bytes) {
+        for tagged in CommandStreamRequest::decode_from(message).unwrap_or_default().commands {
+            // Reads have no id.
+            if let Some(write) = tagged.command.filter(|command| command.id.is_some()) {
+                self.pending.insert((call, tagged.tag), write);
+            }
+        }
+        while self.pending.len() > PENDING_MAX {
+            self.pending.pop_first();
+        }
+    }
+
+    fn on_response(&mut self, call: u64, message: Bytes) {
+        for tagged in CommandStreamResponse::decode_from(message).unwrap_or_default().replies {
+            let request = self.pending.remove(&(call, tagged.tag));
+            // What was refused is not remembered: whoever sends it again means it.
+            let acked = tagged.reply.is_some_and(|reply| reply.code() == Code::Ok);
+            self.acked.extend(request.filter(|_| acked));
+        }
+        let excess = self.acked.len().saturating_sub(ACKED_MAX);
+        self.acked.drain(..excess);
+    }
+}
+
+/// The messages in a frame, which holds whole ones. Before each stand a flag and its length.
+fn split_messages(frame: &[u8]) -> impl Iterator<Item = Bytes> {
+    let mut rest = Bytes::copy_from_slice(frame);
+    std::iter::from_fn(move || {
+        rest.try_get_u8().ok()?;
+        let length = usize::try_from(rest.try_get_u32().ok()?).ok()?;
+        (length <= rest.remaining()).then(|| rest.split_to(length))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proto::kv_v1::{Reply, TaggedCommand, TaggedReply, WriteId};
+
+    use super::*;
+
+    fn frame(message: &Bytes) -> Vec<u8> {
+        let length = u32::try_from(message.len()).expect("a short message");
+        [&[0u8][..], &length.to_be_bytes()[..], &message[..]].concat()
+    }
+
+    #[test]
+    fn only_acked_writes_are_captured() {
+        let (writes, rng) = (WriteCapture::default(), Rng::new(1));
+        let command = |tag: u64, is_write: bool| {
+            let id = is_write.then_some(WriteId { seq: tag, ..WriteId::default() });
+            TaggedCommand { tag, command: Some(CommandRequest { id, ..CommandRequest::default() }) }
+        };
+        let reply = |tag: u64, code: Code| TaggedReply {
+            tag,
+            reply: Some(Reply { code: code.into(), ..Reply::default() }),
+        };
+        let commands = vec![command(1, true), command(2, false), command(3, true), command(4, true)];
+        let request = frame(&CommandStreamRequest { commands }.to_bytes());
+        let replies = vec![reply(1, Code::Ok), reply(2, Code::Ok), reply(3, Code::NotReady)];
+        let response = frame(&CommandStreamResponse { replies }.to_bytes());
+        writes.on_frame(9, true, &request);
+        writes.on_frame(9, false, &response);
+        assert_eq!(writes.take_random(&rng), None, "nobody asked for them to be kept");
+        writes.enable();
+        writes.on_frame(9, true, b"open");
+        writes.on_frame(9, true, &request);
+        writes.on_frame(8, false, &response);
+        assert_eq!(writes.take_random(&rng), None, "these were answers to others");
+        writes.on_frame(9, false, &[response.clone(), response].concat());
+        let seq = |write: CommandRequest| write.id.map(|id| id.seq);
+        assert_eq!(writes.take_random(&rng).and_then(seq), Some(1));
+        assert_eq!(writes.take_random(&rng), None);
+    }
+}

@@ -1,0 +1,271 @@
+//! As much of S3 as a dump needs: objects, uploads in parts, listings. Checks what a store checks.
+
+use std::collections::BTreeMap;
+
+use bytes::{Bytes, BytesMut};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
+use md5::{Digest, Md5};
+
+/// One bucket.
+#[derive(Default)]
+pub struct Bucket {
+    objects: BTreeMap<String, Object>,
+    uploads: BTreeMap<String, Upload>,
+    last_upload_id: u64,
+}
+
+struct Object {
+    bytes: Bytes,
+    etag: String,
+}
+
+struct Upload {
+    key: String,
+    parts: BTreeMap<u32, Object>,
+}
+
+/// The parameters of a request, without what signs it.
+struct QueryParams(BTreeMap<String, String>);
+
+impl QueryParams {
+    fn parse(uri: &Uri) -> Self {
+        let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+        let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        let unsigned = pairs.filter(|(name, _)| !name.starts_with("X-Amz-"));
+        Self(unsigned.map(|(name, value)| (name.to_owned(), percent_decode(value))).collect())
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    fn get(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+}
+
+/// A request's address as a trace may show it.
+pub fn display_uri(uri: &Uri) -> String {
+    let QueryParams(query) = QueryParams::parse(uri);
+    let query: Vec<String> = query.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
+    format!("{}?{}", uri.path(), query.join("&"))
+}
+
+fn percent_decode(text: &str) -> String {
+    let mut out = Vec::with_capacity(text.len());
+    let mut bytes = text.bytes();
+    while let Some(byte) = bytes.next() {
+        let digit = |byte: Option<u8>| byte.and_then(|byte| char::from(byte).to_digit(16));
+        match byte {
+            b'%' => match (digit(bytes.next()), digit(bytes.next())) {
+                (Some(high), Some(low)) => out.extend(u8::try_from(high * 16 + low)),
+                _ => out.push(b'?'),
+            },
+            byte => out.push(byte),
+        }
+    }
+    String::from_utf8_lossy(&out).into_owned()
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn quoted(etag: &str) -> String {
+    format!("\"{etag}\"")
+}
+
+impl Object {
+    fn new(bytes: Bytes) -> Self {
+        let etag = hex(&Md5::digest(&bytes));
+        Self { bytes, etag }
+    }
+}
+
+/// A refusal, as stores write it.
+pub fn error(status: StatusCode, code: &str) -> Response<Bytes> {
+    xml(status, format!("<Error><Code>{code}</Code><Message>simulated</Message></Error>"))
+}
+
+fn xml(status: StatusCode, body: String) -> Response<Bytes> {
+    let body = Bytes::from(format!("<?xml version=\"1.0\" encoding=\"UTF-8\"?>{body}"));
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response
+}
+
+fn no_such_upload() -> Response<Bytes> {
+    error(StatusCode::NOT_FOUND, "NoSuchUpload")
+}
+
+/// An answer that speaks of an object; `body`: and carries it.
+fn object_response(object: &Object, body: bool) -> Response<Bytes> {
+    let mut response = Response::new(if body { object.bytes.clone() } else { Bytes::new() });
+    let etag = HeaderValue::from_str(&quoted(&object.etag)).expect("digits are a header value");
+    response.headers_mut().insert(header::ETAG, etag);
+    if body {
+        let length = HeaderValue::from(object.bytes.len());
+        response.headers_mut().insert(header::CONTENT_LENGTH, length);
+    }
+    response
+}
+
+impl Bucket {
+    /// An object's bytes.
+    pub fn object(&self, key: &str) -> Option<Bytes> {
+        self.objects.get(key).map(|object| object.bytes.clone())
+    }
+
+    /// The keys of all objects and of all unfinished uploads.
+    pub fn keys(&self) -> (Vec<String>, Vec<String>) {
+        let uploads = self.uploads.values().map(|upload| upload.key.clone());
+        (self.objects.keys().cloned().collect(), uploads.collect())
+    }
+
+    /// Does what is asked.
+    pub fn handle(&mut self, request: Request<Bytes>) -> Response<Bytes> {
+        let (parts, body) = request.into_parts();
+        let query = QueryParams::parse(&parts.uri);
+        let path = percent_decode(parts.uri.path());
+        // `/bucket/key`: there is one bucket.
+        let key = path.trim_start_matches('/').split_once('/').map_or("", |(_, key)| key).to_owned();
+        let upload = query.get("uploadId").to_owned();
+        match (parts.method, key.is_empty()) {
+            (Method::GET, true) if query.has("uploads") => self.list_uploads(query.get("prefix")),
+            (Method::GET, true) => self.list(query.get("prefix")),
+            (Method::POST, false) if query.has("uploads") => self.create_upload(key),
+            (Method::POST, false) => self.complete_upload(&key, &upload, &body),
+            (Method::PUT, false) if query.has("partNumber") => {
+                self.upload_part(&upload, query.get("partNumber"), &parts.headers, body)
+            }
+            (Method::PUT, false) => self.put(key, &parts.headers, body),
+            (Method::GET, false) if query.has("uploadId") => self.list_parts(&upload),
+            (Method::GET, false) => self.get(&key, true),
+            (Method::HEAD, false) => self.head(&key),
+            (Method::DELETE, false) if query.has("uploadId") => match self.uploads.remove(&upload) {
+                Some(_) => xml(StatusCode::NO_CONTENT, String::new()),
+                None => no_such_upload(),
+            },
+            (Method::DELETE, false) => {
+                self.objects.remove(&key);
+                xml(StatusCode::NO_CONTENT, String::new())
+            }
+            _ => error(StatusCode::NOT_IMPLEMENTED, "NotImplemented"),
+        }
+    }
+
+    fn get(&self, key: &str, body: bool) -> Response<Bytes> {
+        let missing = || error(StatusCode::NOT_FOUND, "NoSuchKey");
+        self.objects.get(key).map_or_else(missing, |object| object_response(object, body))
+    }
+
+    fn head(&self, key: &str) -> Response<Bytes> {
+        let mut response = self.get(key, false);
+        let length = self.objects.get(key).map_or(0, |object| object.bytes.len());
+        *response.body_mut() = Bytes::new();
+        response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(length));
+        response
+    }
+
+    fn put(&mut self, key: String, headers: &http::HeaderMap, body: Bytes) -> Response<Bytes> {
+        if headers.contains_key(header::IF_NONE_MATCH) && self.objects.contains_key(&key) {
+            return error(StatusCode::PRECONDITION_FAILED, "PreconditionFailed");
+        }
+        let object = Object::new(body);
+        let response = object_response(&object, false);
+        self.objects.insert(key, object);
+        response
+    }
+
+    fn create_upload(&mut self, key: String) -> Response<Bytes> {
+        self.last_upload_id += 1;
+        let id = format!("u{}", self.last_upload_id);
+        self.uploads.insert(id.clone(), Upload { key, parts: BTreeMap::new() });
+        let body = format!(
+            "<InitiateMultipartUploadResult><UploadId>{id}</UploadId></InitiateMultipartUploadResult>"
+        );
+        xml(StatusCode::OK, body)
+    }
+
+    fn upload_part(
+        &mut self,
+        upload: &str,
+        number: &str,
+        headers: &http::HeaderMap,
+        body: Bytes,
+    ) -> Response<Bytes> {
+        let Some(upload) = self.uploads.get_mut(upload) else { return no_such_upload() };
+        let Ok(number) = number.parse() else {
+            return error(StatusCode::BAD_REQUEST, "InvalidArgument");
+        };
+        if !headers.contains_key("content-md5") {
+            return error(StatusCode::BAD_REQUEST, "InvalidDigest");
+        }
+        let object = Object::new(body);
+        let response = object_response(&object, false);
+        upload.parts.insert(number, object);
+        response
+    }
+
+    fn list_parts(&self, upload: &str) -> Response<Bytes> {
+        let Some(upload) = self.uploads.get(upload) else { return no_such_upload() };
+        let part = |(number, part): (&u32, &Object)| {
+            let (etag, size) = (&part.etag, part.bytes.len());
+            format!(
+                "<Part><PartNumber>{number}</PartNumber><ETag>&quot;{etag}&quot;</ETag><Size>{size}</Size></Part>"
+            )
+        };
+        let parts: String = upload.parts.iter().map(part).collect();
+        let body = format!("<ListPartsResult>{parts}<IsTruncated>false</IsTruncated></ListPartsResult>");
+        xml(StatusCode::OK, body)
+    }
+
+    fn complete_upload(&mut self, key: &str, upload: &str, body: &Bytes) -> Response<Bytes> {
+        let Some(found) = self.uploads.get(upload).filter(|upload| upload.key == key) else {
+            return no_such_upload();
+        };
+        let text = String::from_utf8_lossy(body);
+        let mut assembled = BytesMut::new();
+        let mut digests = Md5::new();
+        for (number, part) in &found.parts {
+            if !text.contains(&format!("<PartNumber>{number}</PartNumber>")) || !text.contains(&part.etag) {
+                return error(StatusCode::BAD_REQUEST, "InvalidPart");
+            }
+            assembled.extend_from_slice(&part.bytes);
+            digests.update(Md5::digest(&part.bytes));
+        }
+        if text.matches("<PartNumber>").count() != found.parts.len() {
+            return error(StatusCode::BAD_REQUEST, "InvalidPart");
+        }
+        let etag = format!("{}-{}", hex(&digests.finalize()), found.parts.len());
+        let body = format!(
+            "<CompleteMultipartUploadResult><ETag>&quot;{etag}&quot;</ETag></CompleteMultipartUploadResult>"
+        );
+        self.uploads.remove(upload);
+        self.objects.insert(key.to_owned(), Object { bytes: assembled.freeze(), etag });
+        xml(StatusCode::OK, body)
+    }
+
+    fn list(&self, prefix: &str) -> Response<Bytes> {
+        let entry = |(key, object): (&String, &Object)| {
+            let (etag, size) = (&object.etag, object.bytes.len());
+            format!("<Contents><Key>{key}</Key><Size>{size}</Size><ETag>&quot;{etag}&quot;</ETag></Contents>")
+        };
+        let entries = self.objects.iter().filter(|(key, _)| key.starts_with(prefix)).map(entry);
+        let entries: String = entries.collect();
+        let body = format!("<ListBucketResult>{entries}<IsTruncated>false</IsTruncated></ListBucketResult>");
+        xml(StatusCode::OK, body)
+    }
+
+    fn list_uploads(&self, prefix: &str) -> Response<Bytes> {
+        let entry = |(id, upload): (&String, &Upload)| {
+            format!("<Upload><Key>{}</Key><UploadId>{id}</UploadId></Upload>", upload.key)
+        };
+        let entries = self.uploads.iter().filter(|(_, upload)| upload.key.starts_with(prefix)).map(entry);
+        let entries: String = entries.collect();
+        let body = format!(
+            "<ListMultipartUploadsResult>{entries}<IsTruncated>false</IsTruncated></ListMultipartUploadsResult>"
+        );
+        xml(StatusCode::OK, body)
+    }
+}

@@ -1,0 +1,60 @@
+//! The lives of a node on its host, one after the other. Each is looked at regularly, and may be asked to end politely.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use flotilla_env::failpoints::Failpoints;
+use flotilla_node::{Node, NodeError};
+use flotilla_raft_store::LogWriterMode;
+use futures::future::BoxFuture;
+use tokio::time::timeout;
+
+use super::monitor::{Monitor, POLL_INTERVAL};
+use super::{GracefulStop, SharedState, environment, host_name, options};
+use crate::disk::SimDisk;
+use flotilla_env::Rng;
+
+/// What the lives of all nodes share.
+#[derive(Clone)]
+pub(super) struct NodeHosts {
+    pub shared: Arc<SharedState>,
+    pub monitor: Arc<Monitor>,
+    pub probes: Failpoints,
+}
+
+impl NodeHosts {
+    /// Adds a node's host to the world.
+    pub(super) fn add_host(&self, sim: &mut turmoil::Sim<'_>, node: u64, disk: &SimDisk, rng: &Rng) {
+        let (node_hosts, disk, rng) = (self.clone(), disk.clone(), rng.fork("node", node));
+        let incarnations = AtomicU64::new(0);
+        sim.host(host_name(node), move || {
+            let incarnation = incarnations.fetch_add(1, Ordering::SeqCst);
+            let options = options(node, incarnation == 0, &rng);
+            let env = environment(rng.fork("life", incarnation), &node_hosts.probes);
+            node_hosts.monitor.restarted(node);
+            let started = Node::start_on(options, env, disk.open(), LogWriterMode::Task);
+            run_node(node, started, node_hosts.clone())
+        });
+    }
+}
+
+async fn run_node(
+    id: u64,
+    started: BoxFuture<'static, Result<Node, NodeError>>,
+    node_hosts: NodeHosts,
+) -> turmoil::Result {
+    let node = started.await?;
+    loop {
+        if let Ok(ended) = timeout(POLL_INTERVAL, node.stopped()).await {
+            return Ok(ended?);
+        }
+        node_hosts.monitor.poll(id, &node);
+        if *node_hosts.shared.stop.lock() == GracefulStop::Requested(id) {
+            node.stop().await;
+            *node_hosts.shared.stop.lock() = GracefulStop::Done(id);
+            // A process would end here. The nemesis ends the host, so that its connections close now and not with the next life.
+            return pending().await;
+        }
+    }
+}

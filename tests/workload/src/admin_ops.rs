@@ -1,0 +1,248 @@
+//! What administrators change: what fits a situation, how it is asked for, and how it is recorded.
+
+use std::cmp::Ordering;
+
+use flotilla_checker::history::Event;
+use flotilla_client::{Admin, ClientError};
+use flotilla_proto::ctrl_v1::{GroupRecord, GroupState, NewGroup, Registry, ShardConfig};
+use flotilla_types::{GroupId, ShardId};
+
+use crate::admins::AdminOptions;
+use flotilla_env::Rng;
+
+/// No replica is taken from a group that has no more than these: faults may destroy a disk, and the rest must be a majority.
+const REPLICAS_MIN: usize = 3;
+
+/// One change.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) enum AdminOp {
+    /// A group comes, on these nodes.
+    Join(u64, Vec<u64>),
+    /// A group goes.
+    Leave(u64),
+    /// A shard goes to a group.
+    Move(u32, u64),
+    /// The same, taken back at once.
+    CancelMove(u32, u64),
+    /// A group gets a replica on a node.
+    AddReplica(u64, u64),
+    /// A group loses its replica on a node.
+    RemoveReplica(u64, u64),
+    /// A replica of a group goes from one node to another.
+    ReplaceReplica(u64, u64, u64),
+    /// A group is led from a node.
+    TransferLeader(u64, u64),
+    /// A node is to host nothing.
+    Drain(u64),
+    /// It may host again.
+    Undrain(u64),
+}
+
+impl AdminOp {
+    /// Its name, in records and counts.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Join(..) => "join",
+            Self::Leave(_) => "leave",
+            Self::Move(..) => "move",
+            Self::CancelMove(..) => "cancel_move",
+            Self::AddReplica(..) => "add_replica",
+            Self::RemoveReplica(..) => "remove_replica",
+            Self::ReplaceReplica(..) => "replace_replica",
+            Self::TransferLeader(..) => "transfer_leader",
+            Self::Drain(_) => "drain",
+            Self::Undrain(_) => "undrain",
+        }
+    }
+
+    /// Asks for it; gives the latest configuration after it.
+    pub async fn execute(&self, admin: &Admin) -> Result<u64, ClientError> {
+        let result = match self {
+            Self::Join(gid, nodes) => admin.join(vec![NewGroup { gid: *gid, nodes: nodes.clone() }]).await,
+            Self::Leave(gid) => admin.leave([GroupId(*gid)]).await,
+            Self::Move(shard, gid) => admin.move_shard(ShardId(*shard), GroupId(*gid)).await,
+            Self::CancelMove(shard, gid) => {
+                let moved = admin.move_shard(ShardId(*shard), GroupId(*gid)).await?;
+                // A small shard may have arrived already; then there is nothing to take back, and the move stands.
+                Ok(admin.cancel_move(ShardId(*shard)).await.unwrap_or(moved))
+            }
+            Self::AddReplica(gid, node) => admin.change_replicas(GroupId(*gid), *node, 0).await,
+            Self::RemoveReplica(gid, node) => admin.change_replicas(GroupId(*gid), 0, *node).await,
+            Self::ReplaceReplica(gid, from, to) => admin.change_replicas(GroupId(*gid), *to, *from).await,
+            Self::TransferLeader(gid, node) => admin.transfer_leader(GroupId(*gid), *node).await,
+            Self::Drain(node) => admin.drain(*node, false).await,
+            Self::Undrain(node) => admin.drain(*node, true).await,
+        };
+        result.map(|result| result.config)
+    }
+
+    /// For the record, with what became of it.
+    pub fn to_event(&self, outcome: String) -> Event {
+        let (node, gid, shard) = match *self {
+            Self::Join(gid, _) | Self::Leave(gid) => (None, Some(gid), None),
+            Self::Move(shard, gid) | Self::CancelMove(shard, gid) => (None, Some(gid), Some(shard)),
+            Self::AddReplica(gid, node)
+            | Self::RemoveReplica(gid, node)
+            | Self::ReplaceReplica(gid, _, node)
+            | Self::TransferLeader(gid, node) => (Some(node), Some(gid), None),
+            Self::Drain(node) | Self::Undrain(node) => (Some(node), None, None),
+        };
+        Event { at_ns: 0, name: self.name().to_owned(), node, gid, shard, detail: outcome }
+    }
+}
+
+/// What to do in this situation; none: nothing of what was drawn fits it.
+pub(crate) fn random_op(
+    options: &AdminOptions,
+    config: &ShardConfig,
+    registry: &Registry,
+    rng: &Rng,
+) -> Option<AdminOp> {
+    let live: Vec<u64> = live_groups(registry).map(|group| group.gid).filter(|gid| *gid != 0).collect();
+    let [join, leave, moves, replicas] = options.weights.map(u64::from);
+    let number = rng.below(join + leave + moves + replicas);
+    if number < join {
+        let absent: Vec<_> = options.groups.iter().filter(|(gid, _)| !live.contains(gid)).collect();
+        rng.pick(&absent).map(|(gid, nodes)| AdminOp::Join(*gid, nodes.clone()))
+    } else if number < join + leave {
+        let can_leave = live.len() > options.groups_min.max(1);
+        rng.pick(&live).filter(|_| can_leave).map(|gid| AdminOp::Leave(*gid))
+    } else if number < join + leave + moves {
+        let shard = u32::try_from(rng.below(config.shards.len() as u64)).ok()?;
+        rng.pick(&live).map(|gid| AdminOp::Move(shard, *gid))
+    } else {
+        match rng.below(6) {
+            0 => random_cancel_move(config, &live, rng),
+            1 => random_drain(registry, rng),
+            2 => random_leader_transfer(registry, rng),
+            _ => random_replica_change(registry, rng),
+        }
+    }
+}
+
+/// The groups that are there to stay, the controller (0) included, by gid.
+fn live_groups(registry: &Registry) -> impl Iterator<Item = &GroupRecord> {
+    registry.groups.iter().filter(|group| group.state() == GroupState::Live)
+}
+
+fn random_cancel_move(config: &ShardConfig, live: &[u64], rng: &Rng) -> Option<AdminOp> {
+    let shards: Vec<(u32, u64)> = (0..).zip(config.shards.iter().copied()).collect();
+    let (shard, owner) = *rng.pick(&shards)?;
+    let others: Vec<u64> = live.iter().copied().filter(|gid| *gid != owner).collect();
+    rng.pick(&others).map(|gid| AdminOp::CancelMove(shard, *gid))
+}
+
+/// One node at a time, as far as this administrator knows.
+fn random_drain(registry: &Registry, rng: &Rng) -> Option<AdminOp> {
+    match registry.nodes.iter().find(|record| record.drained) {
+        Some(drained) => Some(AdminOp::Undrain(drained.node)),
+        None => rng.pick(&registry.nodes).map(|record| AdminOp::Drain(record.node)),
+    }
+}
+
+fn random_leader_transfer(registry: &Registry, rng: &Rng) -> Option<AdminOp> {
+    let groups: Vec<_> = live_groups(registry).collect();
+    let group = rng.pick(&groups)?;
+    rng.pick(&group.replicas).map(|replica| AdminOp::TransferLeader(group.gid, replica.node))
+}
+
+/// One replica more, one less, or one elsewhere.
+fn random_replica_change(registry: &Registry, rng: &Rng) -> Option<AdminOp> {
+    let groups: Vec<_> = live_groups(registry).collect();
+    let group = rng.pick(&groups)?;
+    let (gid, count) = (group.gid, group.replicas.len());
+    let free = registry.nodes.iter().filter(|record| !record.drained && !group.has_replica_on(record.node));
+    let free: Vec<u64> = free.map(|record| record.node).collect();
+    match (count.cmp(&REPLICAS_MIN), rng.below(3)) {
+        (Ordering::Less, _) | (Ordering::Equal, 0) => {
+            rng.pick(&free).map(|node| AdminOp::AddReplica(gid, *node))
+        }
+        // The newest, so that two administrators who see the same take one away, and not two.
+        (Ordering::Greater, 0 | 1) => {
+            let newest = group.replicas.iter().max_by_key(|replica| replica.member);
+            newest.map(|replica| AdminOp::RemoveReplica(gid, replica.node))
+        }
+        _ => {
+            let from = rng.pick(&group.replicas)?.node;
+            rng.pick(&free).map(|to| AdminOp::ReplaceReplica(gid, from, *to))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use flotilla_proto::ctrl_v1::{NodeRecord, Replica};
+
+    /// Groups with replicas on so many of five nodes, the first ones.
+    fn test_registry(groups: &[(u64, u64)]) -> Registry {
+        let replica = |node| Replica { node, member: 10 + node, ..Replica::default() };
+        let group = |(gid, count): &(u64, u64)| GroupRecord {
+            gid: *gid,
+            replicas: (1..=*count).map(replica).collect(),
+            ..GroupRecord::default()
+        };
+        let nodes = (1..=5).map(|node| NodeRecord { node, ..NodeRecord::default() }).collect();
+        Registry { groups: groups.iter().map(group).collect(), nodes, ..Registry::default() }
+    }
+
+    fn sample_ops(weights: [u32; 4], registry: &Registry) -> Vec<AdminOp> {
+        let config = ShardConfig { num: 1, shards: vec![1; 8] };
+        let groups = (1..=3).map(|gid| (gid, vec![1, 2, 3])).collect();
+        let options = AdminOptions { groups, weights, ..AdminOptions::default() };
+        (0..500).filter_map(|seed| random_op(&options, &config, registry, &Rng::new(seed))).collect()
+    }
+
+    fn names(ops: &[AdminOp]) -> BTreeSet<&'static str> {
+        ops.iter().map(AdminOp::name).collect()
+    }
+
+    #[test]
+    fn never_leaves_last_group_or_joins_live_group() {
+        let ops_for = |live: &[u64]| {
+            let groups: Vec<(u64, u64)> = live.iter().map(|gid| (*gid, 3)).collect();
+            sample_ops([1, 1, 3, 0], &test_registry(&groups))
+        };
+        assert_eq!(names(&ops_for(&[0, 2])), BTreeSet::from(["join", "move"]));
+        assert_eq!(names(&ops_for(&[0, 1, 2, 3])), BTreeSet::from(["leave", "move"]));
+        let ops = ops_for(&[0, 1, 2]);
+        assert_eq!(names(&ops), BTreeSet::from(["join", "leave", "move"]));
+        assert!(ops.iter().all(|op| match op {
+            AdminOp::Join(gid, _) => *gid == 3,
+            AdminOp::Leave(gid) => (1..=2).contains(gid),
+            AdminOp::Move(shard, gid) => *shard < 8 && (1..=2).contains(gid),
+            _ => false,
+        }));
+    }
+
+    #[test]
+    fn replica_changes_use_free_nodes_and_keep_minimum() {
+        let three = sample_ops([0, 0, 0, 1], &test_registry(&[(0, 3), (1, 3), (2, 3)]));
+        let all = ["add_replica", "cancel_move", "drain", "replace_replica", "transfer_leader"];
+        assert_eq!(names(&three), BTreeSet::from(all));
+        assert!(three.iter().all(|op| match op {
+            AdminOp::CancelMove(_, gid) => *gid == 2,
+            AdminOp::AddReplica(_, node) => *node > 3,
+            AdminOp::ReplaceReplica(_, from, to) => *from <= 3 && *to > 3,
+            AdminOp::TransferLeader(_, node) => *node <= 3,
+            _ => true,
+        }));
+        let two = names(&sample_ops([0, 0, 0, 1], &test_registry(&[(1, 2)])));
+        assert_eq!(two, BTreeSet::from(["add_replica", "drain", "transfer_leader"]));
+        let four = sample_ops([0, 0, 0, 1], &test_registry(&[(1, 4)]));
+        assert!(
+            four.contains(&AdminOp::RemoveReplica(1, 4)) && !four.contains(&AdminOp::RemoveReplica(1, 3))
+        );
+    }
+
+    #[test]
+    fn drains_one_node_at_a_time_and_adds_no_replica_to_it() {
+        let mut registry = test_registry(&[(1, 3)]);
+        registry.nodes[3].drained = true;
+        let ops = sample_ops([0, 0, 0, 1], &registry);
+        assert!(ops.contains(&AdminOp::Undrain(4)) && !names(&ops).contains("drain"));
+        assert!(ops.contains(&AdminOp::AddReplica(1, 5)) && !ops.contains(&AdminOp::AddReplica(1, 4)));
+    }
+}

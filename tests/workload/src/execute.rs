@@ -1,0 +1,93 @@
+//! One operation through the client library, and how answers are written down.
+
+use flotilla_checker::history::{Action, ByteString, Expected, OpOutcome, OpReply, Operation};
+use flotilla_client::{
+    CasResult, Client, ClientError, Expected as Want, ReadResult, VersionedValue, WriteResult,
+};
+
+use crate::stopwatch::Stopwatch;
+
+/// Does it, with the stamps taken right before and right after.
+pub(crate) async fn execute(
+    client: &Client,
+    stopwatch: &Stopwatch,
+    client_id: u64,
+    key: &str,
+    action: Action,
+) -> Operation {
+    let called_ns = stopwatch.now_ns();
+    let result = call_client(client, key, &action).await;
+    let timestamps = (called_ns, stopwatch.now_ns());
+    history_operation(
+        client_id,
+        key,
+        action,
+        timestamps,
+        result.map_or_else(|error| error_outcome(&error), OpOutcome::Ok),
+    )
+}
+
+/// What there is to write down: `timestamps` were taken right before the call and right after it.
+pub(crate) fn history_operation(
+    client_id: u64,
+    key: &str,
+    action: Action,
+    (called_ns, returned_ns): (u64, u64),
+    outcome: OpOutcome,
+) -> Operation {
+    let returned_ns = (!matches!(outcome, OpOutcome::Unknown { .. })).then_some(returned_ns);
+    Operation { client: client_id, key: key.to_owned().into(), action, called_ns, returned_ns, outcome }
+}
+
+/// What became of a call that was not answered.
+pub(crate) fn error_outcome(error: &ClientError) -> OpOutcome {
+    let reason = error.to_string();
+    if error.is_indeterminate() { OpOutcome::Unknown { reason } } else { OpOutcome::Fail { reason } }
+}
+
+async fn call_client(client: &Client, key: &str, action: &Action) -> Result<OpReply, ClientError> {
+    let key = key.to_owned();
+    Ok(match action {
+        Action::Get => read(client.read(key).await?),
+        Action::Put { value } => written(client.put(key, value.0.clone()).await?),
+        Action::Append { value } => written(client.append(key, value.0.clone()).await?),
+        Action::Delete => client.delete(key).await?.map(written).unwrap_or_default(),
+        Action::Swap { expected, new } => {
+            let new = new.as_ref().map(|new| new.0.clone());
+            match client.compare_and_set(key, to_client_expected(expected), new).await? {
+                CasResult::Done(write) => written(write),
+                CasResult::Failed { version } => OpReply { version: Some(version), ..OpReply::default() },
+            }
+        }
+    })
+}
+
+pub(crate) fn to_client_expected(expected: &Expected) -> Want {
+    match expected {
+        Expected::Absent => Want::Absent,
+        Expected::Value(value) => Want::Value(value.0.clone()),
+        Expected::Version(version) => Want::Version(*version),
+    }
+}
+
+/// A row that a batch or a scan found.
+pub(crate) fn from_versioned(row: VersionedValue) -> OpReply {
+    let VersionedValue { value, version, config, gid } = row;
+    read(ReadResult { value: Some(value), version, config, gid })
+}
+
+fn read(read: ReadResult) -> OpReply {
+    let ReadResult { value, version, config, gid } = read;
+    OpReply {
+        value: value.map(ByteString),
+        done: true,
+        version: Some(version),
+        config: Some(config),
+        gid: Some(gid),
+    }
+}
+
+pub(crate) fn written(written: WriteResult) -> OpReply {
+    let WriteResult { version, config, gid } = written;
+    OpReply { value: None, done: true, version: Some(version), config: Some(config), gid: Some(gid) }
+}

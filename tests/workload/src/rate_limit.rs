@@ -1,0 +1,99 @@
+//! How fast the workers of a load may be.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use crate::options::WorkloadOptions;
+
+/// The plan's rate, and for a while a lower one.
+#[derive(Debug)]
+pub(crate) struct RateLimiter {
+    workers: u32,
+    rate: Option<u32>,
+    throttle: watch::Sender<Option<(Instant, u32)>>,
+}
+
+impl RateLimiter {
+    pub fn new(options: &WorkloadOptions) -> Self {
+        let workers = u32::try_from(options.clients).unwrap_or(u32::MAX);
+        Self { workers, rate: options.rate, throttle: watch::Sender::new(None) }
+    }
+
+    /// From then on all workers together do so many operations a second at most.
+    pub fn throttle_from(&self, from: Instant, rate: u32) {
+        self.throttle.send_replace(Some((from, rate)));
+    }
+
+    /// The plan's rate counts again.
+    pub fn unthrottle(&self) {
+        self.throttle.send_replace(None);
+    }
+
+    /// Waits until a worker whose last operation `started` then may begin the next: for `think_time` at least, and as long as the rate of that
+    /// moment asks, or until the load resumes.
+    pub async fn wait(&self, started: Instant, think_time: Duration) {
+        let mut throttle = self.throttle.subscribe();
+        loop {
+            tokio::select! {
+                biased;
+                () = sleep_until(started + think_time.max(self.interval(started))) => return,
+                _ = throttle.changed() => {}
+            }
+        }
+    }
+
+    /// How much time must at least pass between an operation that a worker begins now and its next one.
+    fn interval(&self, now: Instant) -> Duration {
+        let throttle = self.throttle.borrow().filter(|(from, _)| now >= *from).map(|(_, rate)| rate);
+        let rate = self.rate.into_iter().chain(throttle).min();
+        rate.map_or(Duration::ZERO, |rate| Duration::from_secs(1) * self.workers / rate.max(1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lower_rate_applies_only_while_throttled() {
+        let now = Instant::now();
+        let later = now + Duration::from_secs(3);
+        let intervals_ms = |rate| {
+            let rate_limiter =
+                RateLimiter::new(&WorkloadOptions { clients: 10, rate, ..WorkloadOptions::default() });
+            rate_limiter.throttle_from(later, 20);
+            let [before, throttle] = [now, later].map(|index| rate_limiter.interval(index).as_millis());
+            rate_limiter.unthrottle();
+            [before, throttle, rate_limiter.interval(later).as_millis()]
+        };
+        assert_eq!(intervals_ms(None), [0, 500, 0]);
+        assert_eq!(intervals_ms(Some(1000)), [10, 500, 10]);
+        assert_eq!(intervals_ms(Some(10)), [1000, 1000, 1000]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unthrottle_wakes_waiting_worker() {
+        let ms = Duration::from_millis;
+        let waited_ms = async |think_time, unthrottle_after| {
+            let (rate_limiter, started) = (
+                RateLimiter::new(&WorkloadOptions { clients: 10, ..WorkloadOptions::default() }),
+                Instant::now(),
+            );
+            rate_limiter.throttle_from(started, 20);
+            let waiting = async {
+                rate_limiter.wait(started, think_time).await;
+                started.elapsed().as_millis()
+            };
+            let unthrottling = async {
+                sleep_until(started + unthrottle_after).await;
+                rate_limiter.unthrottle();
+            };
+            tokio::join!(waiting, unthrottling).0
+        };
+        assert_eq!(waited_ms(ms(0), ms(900)).await, 500);
+        assert_eq!(waited_ms(ms(0), ms(30)).await, 30);
+        assert_eq!(waited_ms(ms(70), ms(30)).await, 70, "it thinks all the same");
+    }
+}
