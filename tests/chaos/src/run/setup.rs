@@ -225,16 +225,25 @@ fn node_set_options(options: &ChaosOptions, params: &RunParams, dir: PathBuf) ->
     }
 }
 
-/// From now on, all disks lie: what is there is made durable, and no later sync does anything.
+/// Makes the current disk contents durable and turns every later fsync into a no-op.
+///
+/// All nodes stop before any restarts, so a power cut rolls the whole cluster back to one consistent state.
+/// The cluster then serves reads that reveal the lost writes. With a rolling restart, each disk would roll
+/// back to a different moment. Raft does not tolerate that: replicas can stall or panic, and a cluster that
+/// serves no reads gives the history checkers nothing to find.
 async fn disable_fsync(ctx: &RunContext) -> Result<()> {
-    ctx.nodes.set_env_vars(vec![("LD_PRELOAD".into(), noop_fsync_library()?.into_os_string())]);
     for node in ctx.nodes.ids() {
         ctx.nodes.allow_exit(node);
         ctx.nodes.node(node)?.process.stop().await?;
         if let Some(disk) = &ctx.nodes.node(node)?.disk {
             disk.sync().await?;
         }
+    }
+    ctx.nodes.set_env_vars(vec![("LD_PRELOAD".into(), noop_fsync_library()?.into_os_string())]);
+    for node in ctx.nodes.ids() {
         ctx.start_node(node)?;
+    }
+    for node in ctx.nodes.ids() {
         ctx.nodes.wait_until_listening(node).await?;
     }
     Ok(())
